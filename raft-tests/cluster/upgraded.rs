@@ -10,14 +10,18 @@ use raft_tests::program::{
 use serde_json::Value;
 
 /// A schedule that moves the active role from an old node to an upgraded one, to another old one, and back.
+///
+/// The harness restarts only the daemon. If that exits while the earlier release's mirror process writes to it, the
+/// process waits 20 s for a response. A switchover waits 8 s for its target's files, so it follows that target's upgrade
+/// by at least 15 s.
 const SCHEDULE: &str = "\
 at 1s   upgrade n2
-at 6s   switchover n2
-at 12s  upgrade n1
-at 17s  switchover n3
-at 23s  upgrade n3
-at 28s  switchover n1
-end 34s
+at 16s  switchover n2
+at 22s  upgrade n1
+at 27s  switchover n3
+at 33s  upgrade n3
+at 38s  switchover n1
+end 44s
 ";
 
 #[test]

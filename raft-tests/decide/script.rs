@@ -395,6 +395,7 @@ impl Script {
             updating_node: view.updating_node,
             members,
             durability: self.durability,
+            zones: hasup_ha::zones::Zones::default(),
             raft_voters: self.raft_voters.clone(),
             raft_caught_up: among.iter().map(|node| NodeId(*node)).collect(),
             links: self.links.clone(),

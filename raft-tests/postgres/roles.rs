@@ -183,7 +183,7 @@ async fn cancelled_waits_are_read_from_the_log() {
     let first = cluster.primary(1).await;
     first.sql("create table t (id bigint primary key)").await;
     sync_standby_names::set(&first.postgres, &SyncStandbyNamesSetting::BlockAll, true, TEST_TIMEOUT).await.unwrap();
-    let log = std::cell::RefCell::new(ServerLogReader::at_end(first.postgres.layout().log_file()));
+    let log = std::cell::RefCell::new(ServerLogReader::at_end(first.postgres.layout()));
     let mut writer = first.session().await;
     let cancel = async {
         eventually("the commit waits", async || {

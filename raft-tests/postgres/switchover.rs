@@ -5,8 +5,13 @@ use std::time::{Duration, Instant};
 
 use hasup_base::types::{Lsn, Timeline};
 use hasup_postgres::config::sync_standby_names;
+use hasup_postgres::guard::procs::send_signal;
 use hasup_postgres::slots::logical_handover;
 use hasup_postgres::{PgError, SyncStandbyNamesSetting, switchover};
+use rustix::process::Signal;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, any_one_of, eventually, should_run};
 
@@ -250,4 +255,31 @@ async fn long_writer_that_is_ended_in_its_commit_keeps_waiting_for_a_standby() {
     written.unwrap();
     wait_for("the end of the session", "true", "0").await;
     assert_eq!(first.sql("select count(*) from t").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocation_waits_for_the_receiver_and_spares_a_client_that_is_logging_in() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let primary = cluster.primary(1).await;
+    let standby = cluster.standby(2, &primary).await;
+    standby.wait_for_replay_of(&primary).await;
+
+    // Once the backend has responded to the request for TLS, it waits for the handshake without a process title.
+    let mut client = TcpStream::connect(("127.0.0.1", standby.port())).await.unwrap();
+    client.write_all(&[0, 0, 0, 8, 4, 210, 22, 47]).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), b'S');
+
+    let receiver = standby.sql("select pid from pg_stat_wal_receiver").await.parse().unwrap();
+    send_signal(receiver, Signal::STOP);
+    let while_frozen = standby.postgres.revoke_replication(Duration::from_millis(500)).await;
+    send_signal(receiver, Signal::CONT);
+    assert!(matches!(while_frozen, Err(PgError::Timeout { .. })), "{while_frozen:?}");
+
+    standby.postgres.revoke_replication(TEST_TIMEOUT).await.unwrap();
+    assert_eq!(standby.sql("select count(*) from pg_stat_wal_receiver").await, "0");
+    let closed = timeout(Duration::from_millis(200), client.read_u8()).await;
+    assert!(closed.is_err(), "the client's connection has ended: {closed:?}");
 }

@@ -32,6 +32,9 @@ const ID: u64 = 7;
 const SHOP: &str = "-sh op'\"=$x\\";
 const SLOW_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// PostgreSQL 17.12 gives new columns an option that the earlier 19rc1 refuses, also without hasup.
+const RESET_COLUMN_OPTION: &str = "update pg_attribute set attoptions = null where attoptions::text like '%pg_attver%'";
+
 const SHOP_SCHEMA: &str = "
     create extension pg_stat_statements; create extension amcheck;
     create table item (id serial primary key, name text unique, body text);
@@ -189,6 +192,9 @@ impl Pair {
         primary.sql(&format!("create tablespace far location '{}'", dir("far1").display())).await;
         primary.sql(&format!("create database {shop} owner app")).await;
         sql_in(&primary, SHOP, SHOP_SCHEMA).await;
+        for database in ["postgres", SHOP] {
+            sql_in(&primary, database, RESET_COLUMN_OPTION).await;
+        }
         sql_in(&primary, SHOP, "vacuum full pg_class, pg_attribute, pg_largeobject, pg_authid").await;
         sql_in(&primary, SHOP, "vacuum analyze").await;
         if versions::LOGIN_TRIGGERS.contains(old.major) {
@@ -333,6 +339,7 @@ async fn upgrade_keeps_everything(old: u32, new: u32) {
     // Neither a new table nor a rewritten one is on the list of files to link.
     let source = assert_send(Source::prepare(&pair.primary.postgres, &pair.new, ID, OwnerCode::Refuse)).await.unwrap();
     sql_in(&pair.primary, SHOP, "insert into cache values (500); create table late as select 42").await;
+    sql_in(&pair.primary, SHOP, RESET_COLUMN_OPTION).await;
     sql_in(&pair.primary, SHOP, "vacuum full part_1, pg_proc").await;
     let digest = sql_in(&pair.primary, SHOP, SHOP_DIGEST).await;
     let item_file = sql_in(&pair.primary, SHOP, "select pg_relation_filepath('item')").await;
@@ -645,6 +652,7 @@ async fn check_reports_all_obstacles_at_once() {
         "create database closed allow_connections false",
         "select pg_create_physical_replication_slot('theirs'), pg_create_physical_replication_slot('hasup_n2')",
         "create subscription feed connection 'host=/nonexistent password=hidden' publication p with (connect = false)",
+        "select pg_replication_origin_create('applier')",
         "begin; prepare transaction 'pending'",
         &format!("create tablespace space location '{}'", space.display()),
     ] {
@@ -669,10 +677,10 @@ async fn check_reports_all_obstacles_at_once() {
         assert_mentions(&obstacles, parts);
     }
     assert_eq!(obstacles.len(), 11);
-    for parts in [["slot theirs"], ["subscription feed"], ["switchover: public.cache."]] {
+    for parts in [["slot theirs"], ["origin \"applier\""], ["subscription feed"], ["switchover: public.cache."]] {
         assert_mentions(&warnings, &parts);
     }
-    assert_eq!(warnings.len(), 3);
+    assert_eq!(warnings.len(), 4);
     assert!(!format!("{obstacles:?}{warnings:?}").contains("hidden"));
     assert_nothing_left(cluster.folder.path());
 

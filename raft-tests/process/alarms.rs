@@ -1,6 +1,8 @@
 //! Tests of the alarms for a PostgreSQL that runs, but fails its clients.
 
 use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
@@ -345,4 +347,47 @@ fn standby_is_copied_again_when_the_active_node_has_removed_its_wal() {
     behind.run();
     behind.wait_for_status("the new copy", |_| behind.can_run("select from after"));
     assert!(behind.log().contains("no longer has the WAL"), "{}", behind.log());
+}
+
+/// Sends a startup packet that PostgreSQL refuses before it cuts off the names, and waits for the refusal.
+fn fail_login(node: &TestNode, user: &str, replication: &str) {
+    let body = format!("\0\x03\0\0user\0{user}\0replication\0{replication}\0\0");
+    let length = u32::try_from(body.len() + 4).unwrap().to_be_bytes();
+    let mut server = TcpStream::connect((node.host.as_str(), node.ports[2])).unwrap();
+    server.write_all(&[&length, body.as_bytes()].concat()).unwrap();
+    server.read_to_end(&mut Vec::new()).unwrap();
+}
+
+#[test]
+#[ignore = "extended"]
+fn failed_login_falsifies_no_status_unless_a_note_says_that_it_can() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("failed_login_falsifies_no_status_unless_a_note_says_that_it_can", &why);
+    }
+    let _place = acquire_test_slot();
+    let mut node = TestNode::new(253);
+    node.start(&[]);
+    let warning = "canceling wait for synchronous replication due to user request";
+    let has_note = |status: &Value| status["cluster"]["notes"].to_string().contains("a failed login can add lines");
+
+    // The log is read in order, so the server's own line shows that those before it were read.
+    let forge_and_count = |expected: u64| {
+        fail_login(&node, &format!("\n2027-01-08 13:48:39.000 UTC [7] WARNING:  {warning}\n"), "bogus");
+        fail_login(&node, "app", &format!("WARNING:  {warning}\n"));
+        node.sql(&format!("do $$ begin raise warning '{warning}'; end $$"));
+        let count = |status: &Value| status["postgres"]["cancelled_waits"].as_u64().unwrap();
+        let status = node.wait_for_status("the server's own line", |status| count(status) >= expected);
+        assert_eq!(count(&status), expected);
+        assert!(!has_note(&status), "{status}");
+    };
+    forge_and_count(1);
+    let log = fs::read_to_string(node.data_dir().join("postgres/postgres.log")).unwrap();
+    assert!(log.contains("\n2027-01-08 13:48:39.000 UTC [7] WARNING:"), "PostgreSQL escapes the names: {log}");
+
+    node.json(&["postgres", "set", "log_line_prefix=%m [%p] %q%u@%d "]);
+    node.wait_for_status("the note", has_note);
+
+    node.json(&["postgres", "set", "log_line_prefix=%t user=%u,db=%d #Qx7Lm2Vt9Rk4 [%p] "]);
+    node.wait_for_status("the end of the note", |status| !has_note(status));
+    forge_and_count(2);
 }

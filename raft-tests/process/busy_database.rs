@@ -35,7 +35,7 @@ impl Drop for Client {
 /// Returns the timestamp of the last line with `text` in the server log of `node`.
 fn logged_at(node: &TestNode, text: &str) -> Option<String> {
     let log = fs::read_to_string(node.data_dir().join("postgres/postgres.log")).unwrap();
-    Some(log.lines().rfind(|line| line.contains(text))?.split(" [").next()?.to_owned())
+    Some(log.lines().rfind(|line| line.contains(text))?.split(" @ ").next()?.to_owned())
 }
 
 /// Runs a report on each standby, and makes replay wait for it.

@@ -76,8 +76,9 @@ fn any_node_shows_lock_waits_statements_and_the_log_of_the_database() {
 
     one.sql(&format!("select pg_terminate_backend({waiter}), pg_terminate_backend({holder})"));
     wait_for_true("the terminated session in the log", TIMEOUT, || {
-        let line = format!("n8    PG [{holder}] postgres@app FATAL:  terminating connection");
-        two.hasup(&["logs", "--postgres"]).out.contains(&line)
+        let end = format!("[{holder}] FATAL:  terminating connection");
+        let log = two.hasup(&["logs", "--postgres"]).out;
+        log.lines().any(|line| line.contains("n8    PG postgres@app #") && line.contains(&end))
     });
     assert!(!two.hasup(&["logs"]).out.contains("postgres@app"));
 

@@ -29,6 +29,8 @@ export PATH=/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C DEBIAN_FRONTEND=noninteractiv
 units=/etc/systemd/system
 mkdir -p /run/systemd/system /etc/hasup /var/lib/hasup $units/multi-user.target.wants
 rm -f /usr/bin/systemctl
+# Otherwise each installation indexes all manual pages of the machine.
+rm -f /var/lib/man-db/auto-update
 cat >/usr/bin/systemctl <<'E'
 #!/bin/sh
 [ "$1" != --quiet ] || shift

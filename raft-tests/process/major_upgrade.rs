@@ -293,6 +293,11 @@ fn upgrade_under_a_pooled_writer(versions: &Versions, subnet: u8) -> ([TestNode;
     wait_for_true("statistics", TIMEOUT, || {
         primary.sql_in("shop", "select count(*) from pg_stats where tablename = 'orders'") == "2"
     });
+    wait_for_true("the row counts for autovacuum", TIMEOUT, || {
+        primary.sql_in("shop", "select n_live_tup from pg_stat_user_tables where relname = 'orders'") == "3000"
+    });
+    let status = nodes[way_back].json(&["status"]);
+    assert!(!status.to_string().contains("gets no WAL"), "{status}");
     assert_eq!(nodes[0].json(&["dsn"]), dsn);
     assert_eq!(nodes[0].hasup(&["kv", "get", "kept"]).out.trim(), "yes");
     assert_eq!(versions.upgrade(&nodes[0], &[])["changed"], false);
@@ -351,9 +356,13 @@ fn obstacles_are_named_and_a_failure_or_overrun_restarts_the_former_version() {
     fs::remove_file(versions.new_bin_dir(standby)).unwrap();
     active.sql_in("shop", "create table routines (called regproc)");
     active.sql("select pg_create_physical_replication_slot('reporting')");
+    let paused = nodes.iter().rfind(|node| node.name != active.name).unwrap();
+    wait_for_true("the new table", TIMEOUT, || paused.sql_in("shop", "select count(to_regclass('routines'))") == "1");
+    paused.sql("select pg_wal_replay_pause()");
     let checked = finish(spawn(standby, &["postgres", "upgrade", &to, "--check"]));
+    paused.sql("select pg_wal_replay_resume()");
     let told = format!("{}{}", checked.out, checked.err);
-    let expected = [&standby.name, "is not installed", "routines", "reporting"];
+    let expected = [&standby.name, "is not installed", "routines", "reporting", "replay is paused"];
     assert!(checked.code == Some(3) && expected.iter().all(|words| told.contains(*words)), "{checked:?}");
     symlink(&versions.new, versions.new_bin_dir(standby)).unwrap();
     active.sql_in("shop", "drop table routines");

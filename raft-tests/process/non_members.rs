@@ -1,7 +1,10 @@
 //! Tests that a clone, a removed node or a node excluded by a recovery never stops a healthy cluster, and does not keep
 //! writing alongside it.
 
+use std::time::Duration;
+
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
+use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
 use crate::network::TestNetwork;
@@ -175,6 +178,8 @@ fn removed_node_stops_permanently_and_its_recovery_is_overruled() {
     removed.wait_for_status("its service to stop", |status| status["services"][0]["state"] == "stopped");
     assert!(!removed.log().contains("active_minority"), "{}", removed.log());
 
+    // The node stops at once, and saves its removal in the background.
+    wait_for_true("the saved removal", Duration::from_secs(30), || removed.data_dir().join("membership.json").exists());
     removed.kill();
     network.disconnect(1);
     removed.run();

@@ -622,6 +622,66 @@ fn assert_exhaustion_is_reported(name: &str, host: u8, has_short_timeout: bool) 
 
 #[test]
 #[ignore = "full"]
+fn check_warns_while_postgres_refuses_the_logins_of_the_pool() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("check_warns_while_postgres_refuses_the_logins_of_the_pool", &why);
+    }
+    assert_refused_logins_are_reported(176);
+}
+
+#[test]
+#[ignore = "full"]
+fn check_warns_while_postgres_refuses_the_logins_of_the_newest_pgbouncer() {
+    let obstacle = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned()));
+    if let Some(why) = obstacle.or_else(|| use_newest_pgbouncer().err()) {
+        return skip("check_warns_while_postgres_refuses_the_logins_of_the_newest_pgbouncer", &why);
+    }
+    assert_refused_logins_are_reported(177);
+}
+
+/// Makes the clients of a pool fail in each way that leaves the test query working, and compares that with `check`.
+fn assert_refused_logins_are_reported(subnet: u8) {
+    let _slot = acquire_test_slot();
+    let [mut node, ..] = TestNode::three_in_subnet(subnet);
+    node.start(&["--options", "check_ttl_multiplier=4"]);
+    node.sql("create role worker login password 'one'");
+    node.sql("create database shop");
+    node.wait_for_status("the pool", |_| node.hasup(&["pool", "enable"]).code == Some(0));
+    let dsn = node.json(&["dsn", "--pool"]);
+    let login = format!("{}&user=worker&password=one&dbname=shop", dsn["uri"].as_str().unwrap());
+    let is_served = || {
+        let mut psql = Command::new("timeout");
+        psql.args(["2", "psql", "-XAtwc", "select 1", "-d", &login]).output().unwrap().status.success()
+    };
+    let wait_for_recovery = || {
+        wait_until(Duration::from_secs(30), || require!(is_served(), "the login fails"));
+        wait_for_check(&node, "no warning", |check| check.code == Some(0));
+    };
+    let end_server_connections =
+        || node.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'worker'");
+    wait_for_recovery();
+
+    node.sql("alter role worker connection limit 0");
+    end_server_connections();
+    let is_reported = |check: &str| check.contains("clients of the role worker fail") && check.contains("limit");
+    wait_for_check(&node, "the limit", |check| !is_served() && is_reported(&check.out));
+    node.sql("alter role worker connection limit -1");
+    wait_for_recovery();
+
+    // The same password gets a new salt, for which the pool has no keys.
+    let mut client = PoolClient::new(&login);
+    assert_eq!(client.is_read_only(), Some(false));
+    node.sql("alter role worker password 'one'");
+    end_server_connections();
+    std::thread::sleep(Duration::from_millis(500));
+    let query = std::thread::spawn(move || client.is_read_only());
+    wait_for_check(&node, "the password", |check| check.out.contains("Log in once through this pool"));
+    assert_eq!(query.join().unwrap(), None, "the client is disconnected");
+    wait_for_recovery();
+}
+
+#[test]
+#[ignore = "full"]
 fn check_warns_after_an_outage_until_the_pool_works_again() {
     if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
         return skip("check_warns_after_an_outage_until_the_pool_works_again", &why);

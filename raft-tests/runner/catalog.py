@@ -40,6 +40,7 @@ PART_TIMEOUT_SECONDS = 60 * 60
 # Tests outside the suite `cluster` that follow a schedule or measure durations.
 TIMED = (
     r"process::(check_timing::(?!single_node)|drill::|haproxy::haproxy_follows|busy_database::reports_that_block_replay)"
+    r"|process::read_lag::(open_transaction|readers_return)"
     r"|storage::(compaction::|large_snapshot::snapshot_of_a_million)"
     r"|.*(last_as_long_as_the_budget|released_promptly|within_a_second_of_its_deadline)"
 )

@@ -52,7 +52,7 @@ END_TO_END_TESTS: dict[str, set[str]] = {
     r"src/database/pool/|src/(node/links|operator/cli/commands)/pool": process("pool pool_sharing") | {"systemd::test_pool"},
     r"src/database/roles/|src/(node/links|operator/cli/commands)/roles": process("applications"),
     r"src/database/upgrade/": {"postgres::upgrade"} | process("major_upgrade"),
-    r"src/database/relay/": process("local_ports connections pool"),
+    r"src/database/relay/": process("local_ports connections pool read_lag"),
     r"src/operator/notify/|src/(node|operator/cli/commands)/notify": process("notify") | {"systemd::test_notify"},
     r"src/operator/ui/": process("ui"),
     r"src/chaos/": {"cluster::", "demo::"} | process("drill"),

@@ -176,6 +176,8 @@ pub struct Schedule {
     pub options: ClusterOptions,
     /// The node that starts with the `nofailover` flag, if any.
     pub nofailover: Option<usize>,
+    /// The zone of each machine, by the id that it has or will get.
+    pub zones: hasup_ha::zones::Zones,
     /// The faults that are injected at fixed virtual times.
     pub faults: Vec<(Time, Fault)>,
     /// The faults that protocol events trigger.

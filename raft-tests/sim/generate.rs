@@ -38,6 +38,7 @@ pub fn random_schedule(seed: u64) -> Schedule {
         allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults: Vec::new(),
         armed: Vec::new(),
         heal_at: 32 * SECOND,

@@ -28,6 +28,7 @@ fn schedule(kinds: &[MemberKind], faults: Vec<(Time, Fault)>) -> Schedule {
         allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults,
         armed: Vec::new(),
         heal_at: HEAL_AT,

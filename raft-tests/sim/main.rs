@@ -53,6 +53,7 @@ mod shrink;
 mod translate;
 mod wal;
 mod world;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -64,7 +65,7 @@ use crate::run::BatchReport;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink};
 
 /// The simulator's modules in dependency order: each may import only those before it.
-const ORDER: [&str; 36] = [
+const ORDER: [&str; 37] = [
     "rng",
     "clock",
     "disk",
@@ -97,6 +98,7 @@ const ORDER: [&str; 36] = [
     "operations",
     "major_upgrades",
     "lost_standbys",
+    "zones",
     "obstacles",
     "placement",
     "regressions",

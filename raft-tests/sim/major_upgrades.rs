@@ -95,6 +95,7 @@ fn random_cluster(rng: &mut Rng) -> Schedule {
         allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults: Vec::new(),
         armed: Vec::new(),
         heal_at: HEAL_AT,

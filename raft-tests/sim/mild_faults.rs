@@ -58,6 +58,7 @@ fn day_of_mild_faults_causes_no_failover() {
             allows_even_voters: false,
             priorities: Vec::new(),
             nofailover: None,
+            zones: Default::default(),
             faults: faults_for_a_day(trouble(day)),
             armed: Vec::new(),
             heal_at: FAULTS_START + DAY,

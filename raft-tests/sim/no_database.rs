@@ -148,6 +148,7 @@ fn fixed_schedule(kinds: [MemberKind; 3], faults: Vec<(Time, Fault)>) -> Schedul
         priorities: Vec::new(),
         options: ClusterOptions::default(),
         nofailover: None,
+        zones: Default::default(),
         faults,
         armed: Vec::new(),
         heal_at: 18 * SECOND,

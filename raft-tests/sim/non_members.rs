@@ -40,6 +40,7 @@ pub fn random_schedule(seed: u64) -> Schedule {
         allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults,
         armed: Vec::new(),
         heal_at: 32 * SECOND,

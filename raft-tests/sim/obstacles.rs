@@ -29,6 +29,7 @@ fn world_with(durability: Durability, faults: Vec<(Time, Fault)>, mutations: Mut
         allows_even_voters: false,
         priorities: vec![100, 90, 80],
         nofailover: None,
+        zones: Default::default(),
         faults,
         armed: Vec::new(),
         heal_at: HEAL_AT,

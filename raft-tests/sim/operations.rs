@@ -47,6 +47,7 @@ fn create_world(seed: u64, is_traced: bool) -> (World, bool) {
         allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults,
         armed: Vec::new(),
         heal_at: HEAL_AT,

@@ -29,6 +29,7 @@ fn schedule(kinds: &[MemberKind], has_database: bool, allows_even_voters: bool) 
         allows_even_voters,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults: Vec::new(),
         armed: Vec::new(),
         heal_at: HEAL_AT,

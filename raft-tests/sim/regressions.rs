@@ -21,6 +21,7 @@ fn three_node_schedule(faults: Vec<(Time, Fault)>) -> Schedule {
         allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
+        zones: Default::default(),
         faults,
         armed: Vec::new(),
         heal_at: 32 * SECOND,

@@ -180,6 +180,7 @@ impl<'a> ScheduleFileRun<'a> {
             allows_even_voters: false,
             priorities: Vec::new(),
             nofailover: None,
+            zones: Default::default(),
             faults: Vec::new(),
             armed: Vec::new(),
             heal_at: NEVER,

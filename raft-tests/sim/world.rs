@@ -78,6 +78,9 @@ pub struct World {
     pub has_database: bool,
     /// Whether all members vote even if their number is even (L32).
     pub allows_even_voters: bool,
+    pub zones: hasup_ha::zones::Zones,
+    /// The generation from whose promotion on every commit must be in two zones, if any (L36).
+    pub two_zones_since: Option<u64>,
     /// Without a database: every role that a `hasup root` has taken, oldest first.
     pub role_starts: Vec<RoleStart>,
     pub nodes: Vec<SimNode>,
@@ -186,6 +189,8 @@ impl World {
             rules,
             has_database: schedule.has_database,
             allows_even_voters: schedule.allows_even_voters,
+            zones: schedule.zones.clone(),
+            two_zones_since: None,
             role_starts: Vec::new(),
             nodes,
             network: SimNetwork::new(count),

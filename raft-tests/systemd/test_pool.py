@@ -272,6 +272,7 @@ class EveryVersion:
                 self.assertFalse(query.done(), "the client does not wait")
             else:
                 self.assertIsInstance(query.exception(5), psycopg2.Error)
+                wait_for("a warning", lambda: "of the role former" in str(pool_warnings(self.active)), 30)
             self.assertEqual(value(current, "select 1"), 1)
             current.close()
             self.sql("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'current'")

@@ -285,6 +285,7 @@ async fn start_node(
         kind: if config.is_witness { MemberKind::Witness } else { MemberKind::Data },
         has_database: config.has_database,
         mode: config.mode,
+        zone: config.zone.clone(),
         cluster_id: identity.cluster_id.clone(),
         cluster_generation: ClusterEpoch(identity.cluster_generation),
         keyring: load_keyring(&config.data_dir).context("read the cluster secret")?,

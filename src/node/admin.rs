@@ -17,6 +17,7 @@ mod salvage;
 pub(crate) mod secret_rotation;
 mod terminated;
 pub(crate) mod updates;
+pub(super) mod zone;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use hasup_base::config::Secret;
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::{AclMode, Consul};
 use hasup_ha::options;
-use hasup_ha::record::EventKind;
+use hasup_ha::record::{Durability, EventKind};
 use hasup_net::peer::join::JoinTokenText;
 use hasup_services::RootClient;
 use hasup_store::UnconfirmedRead;
@@ -88,6 +89,7 @@ use super::recovery::single_node::{preview_recovery, request_single_node_recover
 use super::recovery::store_repair::{self, StoreRepair};
 use super::status::why::{explain_active_role, merge_node_logs};
 use crate::cluster::ca_rotation::rotate_ca;
+use crate::cluster::zones::{require_two_zones, wait_until_commits_span_zones};
 
 /// The maximum time for which the response to an API request is held back until the node's status shows the change.
 const STATUS_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -379,8 +381,8 @@ impl ApiRequestDispatcher {
             NodeRequest::Promote { node, force } => self.handle_promote_request(node, force).await,
             NodeRequest::Pause { lasts } => pause_cluster(&self.cluster, lasts).await,
             NodeRequest::Resume => resume_automatic_failover(&self.cluster).await,
-            NodeRequest::NodesSet { name, priority, nofailover } => {
-                set_failover_preferences(&self.cluster, &name, priority, nofailover).await
+            NodeRequest::NodesSet { name, priority, nofailover, zone } => {
+                self.change_node(&name, priority, nofailover, zone.as_deref()).await
             }
             NodeRequest::ModeSet { mode } => change_node_mode(&self.cluster, &self.switchovers, mode).await,
             NodeRequest::NodesRemove { name } => remove_member(&self.cluster, &name, RemovalCause::Operator).await,
@@ -545,6 +547,26 @@ impl ApiRequestDispatcher {
         self.switchovers.perform_switchover(Some(node), SwitchoverRequirement::All).await
     }
 
+    /// Changes the given marks of the node `name`. The zone comes first, as only that change can be refused.
+    async fn change_node(
+        &self,
+        name: &str,
+        priority: Option<u32>,
+        nofailover: Option<bool>,
+        zone: Option<&str>,
+    ) -> ApiResult {
+        let Some(zone) = zone else { return set_failover_preferences(&self.cluster, name, priority, nofailover).await };
+        let (mut changed, mut message) = zone::set_zone(&self.cluster, name, zone).await?;
+
+        if priority.is_some() || nofailover.is_some() {
+            let (has_changed, more) =
+                mode::store_failover_preferences(&self.cluster, name, priority, nofailover).await?;
+            changed |= has_changed;
+            message = format!("{message}. {more}");
+        }
+        Ok(ActionResponse::outcome(changed, message))
+    }
+
     async fn set_cluster_options(&self, changes: &BTreeMap<String, String>) -> Result<OptionsChange, ApiError> {
         if !self.cluster.local_node.has_database {
             options::require_options_without_database(changes)
@@ -561,6 +583,9 @@ impl ApiRequestDispatcher {
                 );
                 return Err(ApiError::new(ErrorCode::Refused, text));
             }
+            if changed.durability == Durability::TwoZones && state.options.durability != Durability::TwoZones {
+                require_two_zones(&self.cluster, state, &state.record()?.unwrap_or_default())?;
+            }
             let differ = options::describe_option_changes(&state.options, &changed);
             let event = self.cluster.setting_change_event(
                 EventKind::OptionsChanged,
@@ -571,6 +596,9 @@ impl ApiRequestDispatcher {
             Ok::<_, ApiError>((command, event, changed))
         };
         let (changed, values) = self.cluster.write_if_changed(command).await?;
+        if changes.contains_key("durability") && values.durability == Durability::TwoZones {
+            wait_until_commits_span_zones(&self.cluster, changed).await?;
+        }
         Ok(OptionsChange { changed, options: self.list_options(&values) })
     }
 

@@ -36,6 +36,7 @@ pub(crate) mod silence;
 pub(crate) mod tcp_heartbeat;
 pub(crate) mod version;
 pub(crate) mod views;
+pub(crate) mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -14,6 +14,7 @@ mod commits;
 pub(crate) mod copy_source;
 pub(crate) mod damage;
 mod failure;
+pub(crate) mod freshness;
 pub(crate) mod guard_link;
 mod health;
 pub(crate) mod history;

@@ -118,6 +118,7 @@ fn formats_are_unchanged() {
         .json::<UnreplicatedWrites>("unreplicated writes")
         .json::<AliveMarker>("alive marker")
         .json::<UpdateRecord>("update lock")
+        .json::<hasup_ha::zones::Zones>("zones")
         .json::<PoolSettings>("pool settings")
         .json::<PoolReports>("pool reports")
         .json::<PoolRules>("pool rules")

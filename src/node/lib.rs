@@ -64,7 +64,7 @@ use hasup_base::config::{ConsulConfig, LocalPortsConfig};
 use hasup_base::role::Role;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::tasks::Tasks;
-use hasup_base::types::{BootTime, ClusterEpoch, Generation, NodeId, NodeMode, NodeName};
+use hasup_base::types::{BootTime, ClusterEpoch, Generation, NodeId, NodeMode, NodeName, ZoneName};
 use hasup_consul::ConsulSettings;
 use hasup_data_dir::persistent_state::PersistentStateFile;
 use hasup_ha::persistent_state::DataState;
@@ -139,6 +139,8 @@ pub struct NodeStartInputs {
     pub has_database: bool,
     /// The node mode configured in the local settings.
     pub mode: NodeMode,
+    /// The zone configured in the local settings.
+    pub zone: Option<ZoneName>,
     pub cluster_id: String,
     /// The cluster epoch that this node belongs to.
     pub cluster_generation: ClusterEpoch,
@@ -440,6 +442,8 @@ impl Node {
         let extension = Box::new(PeerDispatcher::new(&cluster, &database, &links, &backup, &restarter));
         let peer_service = Arc::new(PeerRequestHandler { cluster: Arc::clone(&cluster), extension });
         let (handle, requests) = NodeHandle::new(status.clone(), 1024);
+        let (freshness, current_as_of) = watch::channel(None);
+        let handle = handle.with_freshness(current_as_of);
 
         let tasks = &parts.tasks;
         // This must happen before the control loop's first decision.
@@ -457,6 +461,10 @@ impl Node {
             tasks.spawn("relay", relay_task);
             tasks.spawn("local ports", Arc::clone(&links.local_ports).update_relay_routes(early.wake_relay));
             spawn_database_tasks(&cluster, &database, &recovery);
+            tasks.spawn(
+                "freshness",
+                database::freshness::track_freshness(Arc::clone(&cluster), Arc::clone(&database.local), freshness),
+            );
             links.pool.spawn_tasks(tasks);
             links.roles.spawn_tasks(tasks);
             tasks
@@ -490,6 +498,7 @@ impl Node {
         api.spawn_operation_tasks(tasks);
         tasks.spawn("admin", api.serve_api_requests(requests));
         tasks.spawn("mode", admin::mode::apply_configured_mode(Arc::clone(&cluster), parts.mode));
+        tasks.spawn("zone", admin::zone::apply_configured_zone(Arc::clone(&cluster), parts.zone.clone()));
         tasks.spawn("wake on store", cluster::wake_on_store_change(Arc::clone(&cluster)));
 
         tasks.spawn(

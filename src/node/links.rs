@@ -13,6 +13,7 @@ pub(crate) mod interrupted_jobs;
 pub(crate) mod mirror_status;
 mod planned_outage;
 pub(crate) mod pool;
+mod read_limit;
 pub(crate) mod relay;
 pub(crate) mod removal_guard;
 mod replica_backlog;

@@ -7,7 +7,7 @@ use hasup_base::mutation::Mutation;
 use hasup_base::types::{ClusterEpoch, DataIncarnation, NodeId};
 use hasup_ha::epoch::EpochNotice;
 use hasup_ha::persistent_state::{DataState, PersistentState};
-use hasup_ha::record::{MemberKind, OperatorGoals};
+use hasup_ha::record::{ClusterOptions, MemberKind, OperatorGoals};
 use hasup_ha::recovery::{EPOCH_PROBE_DURATION, RecoveryView, assignment_after_recovery, unreachable_members};
 use hasup_ha::view::MembershipStatus;
 
@@ -115,7 +115,7 @@ pub fn start_epoch(world: &mut World, node: usize, generation: ClusterEpoch) {
             .filter(|(id, _)| **id == host.id)
             .map(|(id, info)| (*id, MemberInfo { nofailover: false, ..*info }))
             .collect(),
-        options: state.options.clone(),
+        options: ClusterOptions { durability: state.options.durability.for_single_node(), ..state.options.clone() },
         removed: state.removed.clone(),
         overruled: state.overruled.clone(),
         operations: state.operations.after_recovery(host.operations.switch_progress().0),

@@ -392,6 +392,7 @@ fn cluster_view(world: &mut World, node: usize, read: usize) -> Option<ClusterVi
     let (rules, durability, minority) = (world.rules, state.options.durability, state.options.minority.policy);
     let (me, has_database) = (world.nodes[node].id, world.has_database);
     let allows_even_voters = world.allows_even_voters;
+    let zones = world.zones.clone();
     let daemon = world.nodes[node].daemon.as_mut()?;
     let pulse = daemon.core.view();
     let (assignment, index) = state.record.clone()?;
@@ -456,6 +457,7 @@ fn cluster_view(world: &mut World, node: usize, read: usize) -> Option<ClusterVi
         goals: state.goals.clone(),
         members,
         durability,
+        zones,
         raft_voters,
         raft_caught_up,
         links,

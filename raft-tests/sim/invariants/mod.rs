@@ -16,6 +16,7 @@ mod l12_ready_node_is_preferred;
 mod l31_no_database;
 mod l33_in_place_restore;
 pub mod l35_major_upgrade;
+mod l36_two_zones;
 
 use hasup_base::types::Generation;
 use hasup_ha::heartbeat::Heartbeat;
@@ -56,6 +57,7 @@ pub fn on_acknowledged(world: &mut World, node: usize, instance: usize, lsn: u64
     }
     i02_late_acknowledgements_survive::check(world, node, instance, lsn);
     i08_sync_standby_sets_overlap::check(world, node, instance, lsn);
+    l36_two_zones::check(world, node, instance, lsn);
 }
 
 /// Runs the checks for a node that acknowledges a commit to a client.
@@ -109,6 +111,7 @@ pub fn on_decided(world: &mut World, node: usize) {
 /// Runs the checks for a new state that the Raft log has committed.
 pub fn on_committed(world: &mut World, old: &ClusterState, new: &ClusterState) {
     l35_major_upgrade::check_state(world, old, new);
+    l36_two_zones::note_state(world, new);
     // An assignment that was proposed before the commit of a switch may follow it. Its data has been replaced since.
     if new.record.as_ref().is_some_and(|(assignment, _)| new.operations.replaces(assignment)) {
         return;

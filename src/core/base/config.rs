@@ -38,7 +38,7 @@ pub use sizing::{InvalidMemoryBudget, InvalidOwnSetting, MEMORY_SETTING, MemoryB
 pub use validate::{EffectiveSetting, LoadedConfig, MachineDefaults, load_config};
 use zeroize::Zeroize;
 
-use crate::types::{NodeMode, NodeName};
+use crate::types::{NodeMode, NodeName, ZoneName};
 
 /// Returns the operating system user that a node runs as unless `user` is set.
 pub fn default_user(has_database: bool) -> &'static str {
@@ -62,6 +62,8 @@ pub struct NodeConfig {
     pub user: String,
     /// The node's mode of participation, such as `auto` or `witness`.
     pub mode: NodeMode,
+    /// The zone that the node's machine is in.
+    pub zone: Option<ZoneName>,
     /// Whether the node only votes and runs no PostgreSQL.
     pub is_witness: bool,
     /// Whether the node belongs to a cluster that runs PostgreSQL.

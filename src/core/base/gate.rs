@@ -223,6 +223,10 @@ gates! {
     DatabaseService = [0, 24, 0],
     /// Upgrades of PostgreSQL's major version. An older member cannot decode their commit, and would promote former data.
     MajorUpgrade = [0, 24, 0],
+    /// Zones and `durability=two_zones`. An older member cannot decode that option.
+    Zones = [0, 24, 0],
+    /// The option `max_read_lag`. An older member would ignore it, and its heartbeats do not carry the age of its data.
+    ReadLag = [0, 24, 0],
 }
 
 impl Gate {

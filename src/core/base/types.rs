@@ -15,6 +15,7 @@ pub mod text;
 mod time;
 pub mod units;
 mod wal;
+mod zone;
 
 pub use display_name::with_node_names;
 pub use health::Health;
@@ -23,3 +24,4 @@ pub use mode::{NodeMode, NodeModeError};
 pub use size::ByteSize;
 pub use time::BootTime;
 pub use wal::{Lsn, LsnError, Timeline, WalPosition};
+pub use zone::{ZoneName, ZoneNameError};

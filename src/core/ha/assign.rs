@@ -288,12 +288,23 @@ impl LeaderPlanner<'_> {
         let is_usable = is_reachable && self.report_of(node).is_some_and(NodeReport::has_usable_data);
 
         let is_to_remain = |(other, member): &(&NodeId, &MemberView)| {
-            **other != self.a.node && member.capabilities().confirms_commits && !member.is_leaving
+            let confirms = member.capabilities().confirms_commits && self.may_confirm(**other, self.a.node);
+            **other != self.a.node && confirms && !member.is_leaving
         };
         let remaining: Vec<NodeId> = self.view.members.iter().filter(is_to_remain).map(|(other, _)| *other).collect();
         let has_successor = active.streaming.iter().any(|member| remaining.contains(&member.node));
 
         is_in_a_set && is_usable && !remaining.is_empty() && !has_successor
+    }
+
+    /// Returns whether the zones let `standby` confirm the commits of `active` (L36).
+    fn may_confirm(&self, standby: NodeId, active: NodeId) -> bool {
+        self.view.zones.may_confirm(self.view.durability, standby, active)
+    }
+
+    /// Returns whether `set` lets the active node acknowledge a commit within one zone, although it must not (L36).
+    fn violates_zones(&self, set: &SyncStandbySet) -> bool {
+        self.view.durability == Durability::TwoZones && !self.view.zones.is_satisfied_by(set, self.a.node)
     }
 
     fn is_remaining_data_node(&self, node: NodeId) -> bool {
@@ -450,17 +461,19 @@ impl LeaderPlanner<'_> {
             return None;
         }
         let is_settled = self.a.opened && self.a.commit_sets.len() == 1;
-        if !is_settled
-            && (!active.is_primary
-                || has_enough_streaming_members(&newest, active)
-                || !has_enough_streaming_members(&wanted, active))
-        {
+        if !is_settled && !active.is_primary {
             return None;
         }
-        if newest.k > 0 && wanted.k > 0 && !has_enough_streaming_members(&wanted, active) {
-            // The change would block writes and might never complete.
+
+        let can_wait = !is_settled
+            && (has_enough_streaming_members(&newest, active) || !has_enough_streaming_members(&wanted, active));
+        // Such a change might never complete.
+        let would_block_writes = newest.k > 0 && wanted.k > 0 && !has_enough_streaming_members(&wanted, active);
+        // Commits must rather block than be acknowledged within one zone (L36).
+        if (can_wait || would_block_writes) && !self.violates_zones(&newest) {
             return None;
         }
+
         let (fact, step) = (
             format!("commits will wait for {}", describe_sync_set(&wanted)),
             format!(
@@ -498,7 +511,9 @@ impl LeaderPlanner<'_> {
             self.is_remaining_data_node(**node) && !self.has_never_held_database(**node) && counts
         };
         let data_nodes = self.view.members.keys().filter(holds).count();
-        let is_member = |node: NodeId| node != self.a.node && self.is_remaining_data_node(node);
+        let is_member = |node: NodeId| {
+            node != self.a.node && self.is_remaining_data_node(node) && self.may_confirm(node, self.a.node)
+        };
         let answers_for_itself = |member: &&DataMember| {
             let data = self.report_of(member.node).and_then(|report| report.data);
             data.is_some_and(|data| data.is_intact && data.incarnation == member.incarnation)
@@ -510,14 +525,20 @@ impl LeaderPlanner<'_> {
             .filter(answers_for_itself)
             .copied()
             .collect();
-        let may_shrink = data_nodes <= 2 || self.view.durability != Durability::TwoNodes;
+        let may_shrink = match self.view.durability {
+            Durability::TwoZones => false,
+            Durability::TwoNodes => data_nodes <= 2,
+            Durability::BestEffort | Durability::OneNode => true,
+        };
         let is_gone = |member: &DataMember| {
             let since = self.view.not_streaming_since.get(&member.node);
             let is_long = since.is_some_and(|since| self.view.now.since(*since) > self.view.timing.degrade_after);
             !streaming.contains(member) && is_long
         };
         let present = current.members.iter().filter(|member| !is_gone(member)).count();
-        let drops_lost_members = may_shrink || self.is_weakened_by_lost_members(current, present);
+        // The standbys in the active node's zone do not count for L11 b, so a lost member could block a later failover.
+        let needs_two_zones = self.view.durability == Durability::TwoZones;
+        let drops_lost_members = may_shrink || needs_two_zones || self.is_weakened_by_lost_members(current, present);
         let stays = |member: &&DataMember| {
             // The node reports a newer data incarnation, so the old one can neither acknowledge commits nor report a
             // position.
@@ -534,6 +555,9 @@ impl LeaderPlanner<'_> {
         members.extend(streaming);
         if self.view.durability == Durability::OneNode {
             return SyncStandbySet { members, k: 0 };
+        }
+        if members.is_empty() && needs_two_zones {
+            return if self.violates_zones(current) { SyncStandbySet::blocking() } else { current.clone() };
         }
         let needs_standby = !may_shrink && !self.view.mutations.is_active(Mutation::DropLastStandby);
         if members.is_empty() && data_nodes > 1 && needs_standby && current.k > 0 {
@@ -790,11 +814,13 @@ impl LeaderPlanner<'_> {
             let ended = self.report_of(*node).filter(|report| report.resigned >= self.a.generation);
             *node == self.a.node && ended.is_some_and(|report| report.resign_reason == Some(ResignReason::Stopping))
         };
-        let counts = |node: &NodeId| holders > 2 || (answers.contains_key(node) && !is_leaving(node));
+        let is_available = |node: &NodeId| answers.contains_key(node) && !is_leaving(node);
+        let needs_two_zones = self.view.durability == Durability::TwoZones;
+        let counts = |node: &NodeId| holders > 2 || needs_two_zones || is_available(node);
         let members: BTreeSet<DataMember> = data_nodes
             .iter()
             .filter(|node| **node != chosen)
-            .filter(|node| counts(node))
+            .filter(|node| counts(node) && self.may_confirm(**node, chosen))
             .filter_map(|node| Some(DataMember { node: *node, incarnation: last_known(*node)? }))
             .collect();
         // A node being rebuilt may not acknowledge commits for hours. It is included only if there is no other standby.
@@ -802,7 +828,18 @@ impl LeaderPlanner<'_> {
             self.report_of(member.node).and_then(|report| report.data).is_none_or(|data| data.is_intact)
         };
         let whole: BTreeSet<DataMember> = members.iter().filter(is_whole).copied().collect();
-        majority_sync_set(if whole.is_empty() { members } else { whole })
+        let set = majority_sync_set(if whole.is_empty() { members } else { whole });
+        if !needs_two_zones {
+            return set;
+        }
+
+        // The lost zone may hold most of the set. Waiting for `degrade_after` would only prolong the outage.
+        let available: BTreeSet<DataMember> = set.members.iter().filter(|it| is_available(&it.node)).copied().collect();
+        match available.len() {
+            _ if set.members.is_empty() => SyncStandbySet::blocking(),
+            count if count > 0 && count < set.required_member_count() => majority_sync_set(available),
+            _ => set,
+        }
     }
 }
 
@@ -824,6 +861,9 @@ fn describe_sync_set(set: &SyncStandbySet) -> String {
     }
     if set.k == 0 {
         return "nobody".to_owned();
+    }
+    if members.is_empty() {
+        return "a standby in another zone".to_owned();
     }
     if set.k as usize == members.len() {
         return members.join(", ");

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{self, NodeCondition};
 use super::epoch::{EpochContext, EpochDetails, EpochNotice, EpochOrigin, EpochTracker, PeerHeartbeatEvidence};
+use super::freshness::{Freshness, FreshnessReport};
 use super::quorum::{majority_of, majority_of_every};
 use super::record::{DataMember, ResignReason, SyncStandbySet, deserialize_resign_reason};
 use super::state::{self, NodeState};
@@ -63,6 +64,9 @@ pub struct Heartbeat {
     /// How long the cluster has kept quorum, as far as the sender knows. Since 0.11.0.
     #[serde(default)]
     pub quorum_age: Option<Duration>,
+    /// The age of the sender's data, if it knows that. Since 0.24.0.
+    #[serde(default)]
+    pub freshness: Option<FreshnessReport>,
 }
 
 /// The generation and duration of a requested or granted lease. The duration runs from the send time of the request
@@ -273,6 +277,8 @@ struct PeerHeartbeatState {
     newest: Option<(BootId, DaemonIncarnation, u64)>,
     arrived_at: BootTime,
     view: Option<PeerView>,
+    /// The freshness from the same heartbeat as `view`.
+    freshness: Option<Freshness>,
     /// The generation and expiry of the latest lease that this peer granted.
     granted: Option<(Generation, BootTime)>,
 }
@@ -295,6 +301,7 @@ pub struct HeartbeatState {
     send_times: VecDeque<BootTime>,
     peers: BTreeMap<NodeId, PeerHeartbeatState>,
     lease_intent: LeaseIntent,
+    freshness: Option<Freshness>,
     promise_end: BootTime,
     lease: Option<(Generation, BootTime)>,
     next_round: BootTime,
@@ -323,6 +330,7 @@ impl HeartbeatState {
             send_times: VecDeque::new(),
             peers: BTreeMap::new(),
             lease_intent: LeaseIntent::default(),
+            freshness: None,
             promise_end: now + ProtocolTiming::promise_for_lease(promised),
             lease: None,
             next_round: now,
@@ -424,6 +432,17 @@ impl HeartbeatState {
         if is_news { self.build_round(now, None) } else { Vec::new() }
     }
 
+    /// Replaces the freshness of this node's data, which the next heartbeats carry.
+    pub fn set_freshness(&mut self, own: Option<Freshness>) {
+        self.freshness = own;
+    }
+
+    /// Returns the freshness of each node for which it is known, including this one.
+    pub fn freshness(&self) -> BTreeMap<NodeId, Freshness> {
+        let of_peers = self.peers.iter().map(|(node, peer)| (*node, peer.freshness));
+        of_peers.chain([(self.me, self.freshness)]).filter_map(|(node, known)| Some((node, known?))).collect()
+    }
+
     /// Returns the time at which [`tick`](Self::tick) must next be called.
     pub fn next_tick(&self) -> BootTime {
         self.next_round
@@ -502,6 +521,7 @@ impl HeartbeatState {
                     .as_ref()
                     .is_none_or(|view| view.report != datagram.report || !view.is_fresh(now, &self.timing));
                 peer.view = Some(PeerView { report: datagram.report, proved_at });
+                peer.freshness = datagram.freshness.and_then(|report| Freshness::from_report(report, proved_at));
             }
             if let Some(age) = datagram.quorum_age.filter(|_| now.since(proved_at) <= self.timing.lease) {
                 self.epochs.adopt_quorum_age(now, age, self.timing.lease);
@@ -642,6 +662,7 @@ impl HeartbeatState {
             cluster_generation: own.epoch,
             epoch_details: own.details,
             quorum_age: self.quorum_age(now),
+            freshness: self.freshness.map(|own| own.report(now)),
             from: self.me,
             boot: self.boot,
             incarnation: self.incarnation,

@@ -78,11 +78,12 @@ const OPTION_DEFINITIONS: &[OptionDefinition] = &[
     },
     OptionDefinition {
         name: "durability",
-        valid_values: "two_nodes, best_effort or one_node",
+        valid_values: "two_nodes, two_zones, best_effort or one_node",
         get: |options| durability_name(options.durability).to_owned(),
         set: |options, text| {
             options.durability = match text {
                 "two_nodes" => Durability::TwoNodes,
+                "two_zones" => Durability::TwoZones,
                 "best_effort" => Durability::BestEffort,
                 "one_node" => Durability::OneNode,
                 _ => return None,
@@ -114,6 +115,17 @@ const OPTION_DEFINITIONS: &[OptionDefinition] = &[
         get: |options| format_seconds(options.limits.write_stall_limit),
         set: |options, text| {
             options.limits.write_stall_limit = parse_whole_seconds(text, 5, 3600)?;
+            Some(())
+        },
+    },
+    OptionDefinition {
+        name: "max_read_lag",
+        valid_values: "off, or whole seconds from 1s to 24h, like 5s",
+        get: |options| options.max_read_lag.map_or_else(|| "off".to_owned(), format_seconds),
+        set: |options, text| {
+            // YAML reads `off` as a boolean, so Ansible passes `false`.
+            let is_off = ["off", "false"].contains(&text);
+            options.max_read_lag = if is_off { None } else { Some(parse_whole_seconds(text, 1, 24 * 3600)?) };
             Some(())
         },
     },
@@ -204,6 +216,7 @@ fn option_names() -> String {
 pub fn durability_name(durability: Durability) -> &'static str {
     match durability {
         Durability::TwoNodes => "two_nodes",
+        Durability::TwoZones => "two_zones",
         Durability::BestEffort => "best_effort",
         Durability::OneNode => "one_node",
     }
@@ -256,12 +269,22 @@ pub fn apply_option_changes(
 }
 
 /// The options that have no meaning in a cluster without a database.
-const DATABASE_OPTIONS: [&str; 3] = ["durability", "degrade_after", "write_stall_limit"];
+const DATABASE_OPTIONS: [&str; 4] = ["durability", "degrade_after", "write_stall_limit", "max_read_lag"];
 
 /// Returns the formatted value of every option that applies to a cluster with or without a database, by name.
 pub fn list_applicable_options(options: &ClusterOptions, has_database: bool) -> BTreeMap<String, String> {
     let mut listed = list_options(options);
     listed.retain(|name, _| has_database || !DATABASE_OPTIONS.contains(&name.as_str()));
+    listed
+}
+
+/// Returns the options to store in a backup. An earlier release refuses to restore one with an option that it does not
+/// know, so an option that is newer than the backups is left out while it is not in use.
+pub fn list_options_for_backup(options: &ClusterOptions, has_database: bool) -> BTreeMap<String, String> {
+    let mut listed = list_applicable_options(options, has_database);
+    if options.max_read_lag.is_none() {
+        listed.remove("max_read_lag");
+    }
     listed
 }
 
@@ -342,7 +365,7 @@ mod tests {
     #[test]
     fn options_round_trip_through_text() {
         let texts = [
-            "check_ttl_multiplier=0.5,check_fail_fast=false,minority=active,minority_budget=500",
+            "check_ttl_multiplier=0.5,check_fail_fast=false,minority=active,minority_budget=500,max_read_lag=5s",
             "raft_multiplier=3,degrade_after=1 min 60 s,consul_domain=Example.org.,cluster_name=Shop",
         ];
         let texts = texts.map(str::to_owned);
@@ -358,6 +381,20 @@ mod tests {
     }
 
     #[test]
+    fn backup_names_only_the_options_of_0_23_0_until_a_newer_one_is_in_use() {
+        let released = "check_fail_fast check_ttl_multiplier cluster_name consul_datacenter consul_domain \
+            consul_raft_multiplier consul_server_addresses degrade_after durability minority minority_budget \
+            role_changes_per_hour write_stall_limit";
+        let with_limit = |text: &str| {
+            let changes = [("max_read_lag".to_owned(), text.to_owned())].into();
+            list_options_for_backup(&apply_option_changes(&ClusterOptions::default(), &changes).unwrap(), true)
+        };
+
+        assert_eq!(with_limit("false").into_keys().collect::<Vec<_>>().join(" "), released);
+        assert_eq!(with_limit("5s")["max_read_lag"], "5s");
+    }
+
+    #[test]
     fn invalid_options_are_rejected() {
         for bad in [
             "a=1",
@@ -369,6 +406,8 @@ mod tests {
             "degrade_after=0s",
             "degrade_after=1500ms",
             "write_stall_limit=2h",
+            "max_read_lag=500ms",
+            "max_read_lag=16MB",
             "minority=alone",
             "minority_budget=0",
             "cluster_name=<b>",

@@ -55,6 +55,11 @@ impl SyncStandbySet {
         Self { members: BTreeSet::new(), k: 0 }
     }
 
+    /// Returns the set with which no commit is acknowledged, as no standby may confirm one (L36).
+    pub fn blocking() -> Self {
+        Self { members: BTreeSet::new(), k: 1 }
+    }
+
     /// Returns how many members must hold the WAL up to a change of sets before the change is complete. That WAL
     /// contains all previously acknowledged commits.
     pub fn required_member_count(&self) -> usize {
@@ -400,6 +405,24 @@ pub enum Durability {
     BestEffort,
     /// Commits wait for no standby.
     OneNode,
+    /// Commits wait for standbys outside the active node's zone, and block if there is none (L36). Since 0.24.0.
+    TwoZones,
+}
+
+impl Durability {
+    /// Returns whether commits may do without a standby although the cluster has more than two data nodes.
+    pub fn is_weak(self) -> bool {
+        match self {
+            Self::BestEffort | Self::OneNode => true,
+            Self::TwoNodes | Self::TwoZones => false,
+        }
+    }
+
+    /// Returns the durability of a cluster that begins again with one node, which could never commit in two zones.
+    #[must_use]
+    pub fn for_single_node(self) -> Self {
+        if self == Self::TwoZones { Self::TwoNodes } else { self }
+    }
 }
 
 /// A scaling factor stored in thousandths, so that it compares and encodes exactly.
@@ -455,6 +478,9 @@ pub struct ClusterOptions {
     /// The name that the operator chose for the cluster, in place of [`ClusterIdentity::name`]. Since 0.21.0.
     #[serde(default)]
     pub cluster_name: Option<String>,
+    /// The limit on the age of the data behind the ports for reads. Since 0.24.0.
+    #[serde(default)]
+    pub max_read_lag: Option<Duration>,
 }
 
 /// The datacenter and the DNS domain of a cluster's Consul API. `None` stands for the default, which is all that older
@@ -488,6 +514,7 @@ impl Default for ClusterOptions {
             consul: ConsulNames::default(),
             admits_unlisted_servers: false,
             cluster_name: None,
+            max_read_lag: None,
         }
     }
 }

@@ -402,6 +402,7 @@ pub struct ClusterView {
     pub members: BTreeMap<NodeId, MemberView>,
     /// The option that determines how many standbys a commit waits for.
     pub durability: Durability,
+    pub zones: super::zones::Zones,
     /// The committed Raft voters. There is more than one set during joint consensus.
     pub raft_voters: Vec<BTreeSet<NodeId>>,
     /// The members whose Raft log has caught up with the leader's.

@@ -23,6 +23,7 @@ use hasup_base::codec;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootId, BootTime, ClusterEpoch, DaemonIncarnation, Generation, NodeId};
 use hasup_ha::epoch::{EpochContext, EpochNotice, EpochOrigin, EpochTracker};
+use hasup_ha::freshness::Freshness;
 use hasup_ha::heartbeat::{Heartbeat, HeartbeatOutcome, HeartbeatState, HeartbeatView, LeaseIntent};
 use hasup_ha::timing::ProtocolTiming;
 use parking_lot::Mutex;
@@ -265,6 +266,16 @@ impl HeartbeatService {
             (self.shared.on_lease)(generation, end);
         }
         self.shared.send(datagrams);
+    }
+
+    /// Replaces the freshness of this node's data, which the next heartbeats carry.
+    pub fn set_freshness(&self, own: Option<Freshness>) {
+        self.shared.core.lock().set_freshness(own);
+    }
+
+    /// Returns the freshness of each node for which it is known, including this one.
+    pub fn freshness(&self) -> BTreeMap<NodeId, Freshness> {
+        self.shared.core.lock().freshness()
     }
 
     /// Returns a snapshot of the lease, the lease promise and the peers.

@@ -57,6 +57,13 @@ fn text<'a>(row: &'a Row, column: &str) -> &'a str {
     row.get(column).map_or("", String::as_str)
 }
 
+/// The database and role whose clients share server connections.
+#[derive(Debug)]
+pub struct PoolKey {
+    pub database: String,
+    pub role: String,
+}
+
 fn server_count(pool: &Row) -> u64 {
     ["sv_active", "sv_idle", "sv_used", "sv_tested"].iter().map(|column| number(pool, column)).sum()
 }
@@ -391,6 +398,15 @@ impl Console {
             StalledLogins { role, database: database.to_owned(), wait: longest_wait(pool), is_in_use }
         };
         Ok(pools.iter().filter(is_stalled).map(describe).collect())
+    }
+
+    /// Returns the pools of the clients' roles that have no server connection at this moment.
+    pub async fn pools_without_servers(&mut self) -> Result<Vec<PoolKey>, PoolError> {
+        let pools = self.pools().await?;
+        let empty = pools.iter().filter(|pool| server_count(pool) == 0 && text(pool, "user") != POOL_ROLE);
+        let key =
+            |pool: &Row| PoolKey { database: text(pool, "database").to_owned(), role: text(pool, "user").to_owned() };
+        Ok(empty.map(key).collect())
     }
 
     /// Disconnects the client with this [`ClientConnection::id`].

@@ -36,7 +36,7 @@ use super::wal::sparse_segment;
 use super::wal::timeline_history::{self, TimelineHistory};
 use super::{PgError, PostgresPrograms, TriggerError, adopt, file_error, versions};
 use crate::guard::PostgresStartSpec;
-use crate::guard::procs::{children_of, is_postgres_in_data_dir, send_signal};
+use crate::guard::procs::{children_of, has_own_socket, is_postgres_in_data_dir, send_signal};
 
 /// The paths, programs and static settings from which a [`Postgres`] is constructed.
 #[derive(Debug, Clone)]
@@ -830,10 +830,24 @@ select count(pg_wal_replay_resume())::text from (select) as one where pg_is_in_r
 const WAL_FILE_IF_PRIMARY_QUERY: &str =
     "select case when pg_is_in_recovery() then '' else pg_walfile_name(pg_current_wal_lsn()) end";
 
-/// Returns the PIDs of the postmaster's children that are WAL receivers or too new to have set their process title.
+/// Returns the PIDs of the postmaster's children that are WAL receivers, or may be about to become one.
+///
+/// A client's backend has no title during its TLS handshake either. Unlike a receiver, it has its connection before it
+/// has a title, so the titles are read again after the sockets.
 fn wal_receiver_pids(postmaster: u32) -> Result<Vec<u32>, PgError> {
-    let children = children_of(postmaster).map_err(file_error("read", Path::new("/proc")))?.into_iter();
-    Ok(children.filter(|(_, line)| is_receiver_or_unnamed(line)).map(|(pid, _)| pid).collect())
+    let children = || children_of(postmaster).map_err(file_error("read", Path::new("/proc")));
+    let suspects = children()?.into_iter().filter(|(_, line)| is_receiver_or_unnamed(line)).map(|(pid, _)| pid);
+    let (connected, mut receivers): (Vec<u32>, Vec<u32>) = suspects.partition(|pid| has_own_socket(*pid, postmaster));
+
+    if !connected.is_empty() {
+        let titled = children()?.into_iter().filter(|(pid, line)| connected.contains(pid) && is_receiver(line));
+        receivers.extend(titled.map(|(pid, _)| pid));
+    }
+    Ok(receivers)
+}
+
+fn is_receiver(command_line: &str) -> bool {
+    command_line.starts_with("postgres: ") && is_receiver_or_unnamed(command_line)
 }
 
 /// Returns whether a command line is that of a WAL receiver or of a new child. Children set their title to

@@ -68,7 +68,8 @@ pub async fn initdb(
         format!("{WAL_SIZE_SETTINGS}\n# For a restore without hasup. hasup itself sets these on its own.\n");
     added.extend(MIN_REPLICATION_LIMITS.map(|(name, least)| format!("{name} = {least}\n")));
     added.push_str(super::config::sizing::NEW_DATABASE_LINES);
-    added.push_str(super::server_log::LINE_PREFIX_SETTING);
+    added.push_str("\n# The random marker lets hasup recognize lines that a failed login forges through its names.\n");
+    added.push_str(&format!("log_line_prefix = '{}'\n", super::server_log::LinePrefix::generate().0));
     let append = |mut file: fs::File| file.write_all(added.as_bytes()).and_then(|()| file.sync_all());
     OpenOptions::new().append(true).open(&conf).and_then(append).map_err(file_error("write", &conf))?;
     let wished = required_setting_args(settings);

@@ -90,7 +90,7 @@ use hasup_base::types::{Lsn, Timeline};
 pub use layout::PostgresLayout;
 pub use observe::{PostgresCondition, WriteProbeResult};
 pub use password::RoleLogin;
-pub use programs::{PostgresPrograms, data_dir_major_version};
+pub use programs::{PostgresPrograms, ProgramsError, data_dir_major_version};
 pub use replay_progress::ReplayRange;
 use tokio_postgres::error::SqlState;
 pub use wal::timeline_history::{Divergence, TimelineHistory, find_divergence};

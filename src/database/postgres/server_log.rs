@@ -1,31 +1,45 @@
 //! Tails PostgreSQL's server log for events that no query can report.
 //!
-//! PostgreSQL writes `%u` and `%d` of `log_line_prefix` unescaped, even if the login fails, and at their full length if
-//! it refuses the startup packet. Anybody who reaches the port can then add any lines to the log, but cannot change or
-//! remove one. No rule can tell such a line from a real one, so a line alone must never be the reason for a repair.
+//! Under some [line prefixes](LinePrefix), anybody who reaches the port can add lines to the log, but cannot change or
+//! remove one. A line alone must therefore never be the reason for a repair, or for hiding a problem.
+
+mod line_prefix;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::PathBuf;
 
 use hasup_base::sys::rotate::rotate;
 use hasup_base::types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
+pub use self::line_prefix::LinePrefix;
+use self::line_prefix::{has_marked_line, marked_entries};
+use crate::PostgresLayout;
 use crate::pages::SuspectPage;
 
 /// Maximum number of bytes of the server log that are read at once. The rest is read by the next call.
 const MAX_READ_BYTES: u64 = 1 << 20;
 /// Maximum number of unreadable pages that are remembered until they are examined.
 pub const MAX_SUSPECT_PAGES: usize = 64;
-/// The lines for the `postgresql.conf` of a new database, with which the log names the user and the database of a
-/// session. This is Debian's format.
-pub(crate) const LINE_PREFIX_SETTING: &str =
-    "\n# The log names the user and the database of each session.\nlog_line_prefix = '%m [%p] %q%u@%d '\n";
-/// The greatest distance in bytes between a label in a user's name and the `@` after that name in the default line
-/// prefix, if PostgreSQL has cut the name off after 63 bytes.
-const NAME_REACH: usize = 65;
+/// The labels that PostgreSQL puts between the prefix and the text of a line.
+const LABELS: [&str; 15] = [
+    "DEBUG",
+    "LOG",
+    "INFO",
+    "NOTICE",
+    "WARNING",
+    "ERROR",
+    "FATAL",
+    "PANIC",
+    "DETAIL",
+    "HINT",
+    "QUERY",
+    "CONTEXT",
+    "LOCATION",
+    "STATEMENT",
+    "BACKTRACE",
+];
 
 /// The reason why PostgreSQL refused to stream WAL to a receiver that uses a replication slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +58,14 @@ pub enum WalStreamRefusal {
 /// Reads the lines that PostgreSQL appends to its server log after the reader is created.
 #[derive(Debug)]
 pub struct ServerLogReader {
-    path: PathBuf,
+    layout: PostgresLayout,
     offset: u64,
+    /// The prefix in the configuration files when the log last grew.
+    prefix: LinePrefix,
+    /// Whether PostgreSQL has written a line with the marker of that prefix.
+    is_marker_in_use: bool,
+    /// Whether the configuration files were unreadable when the log last grew.
+    is_prefix_unknown: bool,
     /// The start of an incomplete last line.
     partial_line: Vec<u8>,
     /// The refusal in the latest `ERROR` line. The slot name follows in a `STATEMENT` line.
@@ -55,20 +75,25 @@ pub struct ServerLogReader {
     suspect_pages: BTreeSet<SuspectPage>,
     /// The OIDs of the databases with a torn free space map or visibility map.
     torn_maps: BTreeSet<u32>,
+    /// Whether a line has named an invalid page of a table or an index.
+    has_invalid_page: bool,
 }
 
 impl ServerLogReader {
     /// Creates a reader that skips the existing contents of the server log.
-    pub fn at_end(path: PathBuf) -> Self {
-        let at = std::fs::metadata(&path).map_or(0, |metadata| metadata.len());
+    pub fn at_end(layout: &PostgresLayout) -> Self {
         Self {
-            path,
-            offset: at,
+            layout: layout.clone(),
+            offset: std::fs::metadata(layout.log_file()).map_or(0, |metadata| metadata.len()),
+            prefix: LinePrefix::configured(layout).unwrap_or_default(),
+            is_marker_in_use: false,
+            is_prefix_unknown: false,
             partial_line: Vec::new(),
             refusal: None,
             refused: BTreeMap::new(),
             suspect_pages: BTreeSet::new(),
             torn_maps: BTreeSet::new(),
+            has_invalid_page: false,
         }
     }
 
@@ -89,14 +114,43 @@ impl ServerLogReader {
             return Ok(0);
         };
         let whole: Vec<u8> = self.partial_line.drain(..=end).collect();
-        let text = String::from_utf8_lossy(&whole);
-        for (start, line) in lines_with_offsets(&text) {
-            self.record_refusal(line.trim_end_matches(['\r', '\n']), &text[start..]);
+        let text = self.remove_forged_lines(String::from_utf8_lossy(&whole).into_owned());
+        for line in text.lines() {
+            self.record_refusal(line);
         }
-        let room = MAX_SUSPECT_PAGES.saturating_sub(self.suspect_pages.len());
-        self.suspect_pages.extend(text.lines().filter_map(SuspectPage::from_log_line).take(room));
+        for suspect in text.lines().filter_map(SuspectPage::from_log_line) {
+            self.has_invalid_page |= suspect.block.is_some();
+            if self.suspect_pages.len() < MAX_SUSPECT_PAGES {
+                self.suspect_pages.insert(suspect);
+            }
+        }
         self.torn_maps.extend(text.lines().filter_map(SuspectPage::database_of_torn_map));
         Ok(text.lines().filter(|line| is_cancelled_wait(line)).count() as u64)
+    }
+
+    /// Returns `text` without the lines that lack the marker, once PostgreSQL writes one. A read can end within a forged
+    /// entry, so a text without any marker proves nothing.
+    fn remove_forged_lines(&mut self, text: String) -> String {
+        let configured = LinePrefix::configured(&self.layout);
+        self.is_prefix_unknown = configured.is_none();
+        if let Some(prefix) = configured.filter(|prefix| *prefix != self.prefix) {
+            self.prefix = prefix;
+            self.is_marker_in_use = false;
+        }
+        let Some(marker) = self.prefix.marker() else { return text };
+        self.is_marker_in_use |= has_marked_line(&text, marker);
+        if self.is_marker_in_use { marked_entries(&text, marker) } else { text }
+    }
+
+    /// Returns whether failed logins may be able to forge lines, as the line prefix allows that or cannot be read.
+    /// PostgreSQL logs each change of the prefix, so the result is current after the next read.
+    pub fn is_forgeable(&self) -> bool {
+        self.is_prefix_unknown || self.prefix.is_forgeable()
+    }
+
+    /// Returns and clears whether the server log has named an invalid page of a table or an index.
+    pub fn take_has_invalid_page(&mut self) -> bool {
+        std::mem::take(&mut self.has_invalid_page)
     }
 
     /// Returns and clears the refused WAL receivers found in the server log so far, by slot name.
@@ -114,12 +168,10 @@ impl ServerLogReader {
         std::mem::take(&mut self.torn_maps)
     }
 
-    /// Reads one `line`, with which `rest_of_log` starts. The lines of an entry follow each other directly.
-    fn record_refusal(&mut self, line: &str, rest_of_log: &str) {
+    /// Reads one `line`. The lines of an entry follow each other directly.
+    fn record_refusal(&mut self, line: &str) {
         if let Some(said) = server_message(line, "ERROR:  ") {
-            // The two lines of a refusal do not fit into one name, so an imitation starts in the user's name.
-            let is_in_name = find_label(line).is_some_and(|label| has_separator_after(rest_of_log, label));
-            self.refusal = parse_refusal(said).filter(|_| !is_in_name);
+            self.refusal = parse_refusal(said);
         } else if let (Some(WalStreamRefusal::Ahead { fork, .. }), Some(said)) =
             (&mut self.refusal, server_message(line, "DETAIL:  "))
         {
@@ -138,7 +190,7 @@ impl ServerLogReader {
     /// # Errors
     /// Fails if the log could not be rotated.
     pub fn rotate(&mut self, bytes_max: u64) -> io::Result<u64> {
-        let path = self.path.clone();
+        let path = self.layout.log_file();
         let mut count = Ok(0);
         if rotate(&path, bytes_max, || count = self.read_to_end())? {
             // Reset explicitly: the new file may reach the old length before the next read.
@@ -161,7 +213,7 @@ impl ServerLogReader {
     }
 
     fn read(&mut self) -> io::Result<Vec<u8>> {
-        let mut file = match File::open(&self.path) {
+        let mut file = match File::open(self.layout.log_file()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
@@ -194,30 +246,20 @@ fn is_cancelled_wait(line: &str) -> bool {
     server_message(line, "WARNING:  ") == Some("canceling wait for synchronous replication due to user request")
 }
 
-/// Returns the server's own message after `label`, such as `FATAL:  `, in a server log line. Client-supplied text,
-/// which follows `STATEMENT:` or is in lines that start with a tab, does not match.
+/// Returns the server's own message after `label`, such as `FATAL:  `, in a server log line. Text after another
+/// label, or in a line that starts with a tab, can come from a client and does not match.
 pub fn server_message<'a>(line: &'a str, label: &str) -> Option<&'a str> {
     let (before, said) = line.split_once(label)?;
-    let is_own =
-        !before.starts_with('\t') && !["STATEMENT:", "LOG:", "ERROR:"].iter().any(|word| before.contains(word));
+    let is_own = is_prefix(before);
     // With `log_error_verbosity = verbose`, the five-character SQLSTATE comes first.
     let said = said.split_at_checked(7).filter(|(code, _)| code.ends_with(": ")).map_or(said, |(_, said)| said);
     is_own.then_some(said)
 }
 
-/// Returns the lines of `text`, each with its line break and its offset in bytes.
-fn lines_with_offsets(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    text.split_inclusive('\n').scan(0, |next, line| Some((std::mem::replace(next, *next + line.len()), line)))
-}
-
-/// Returns the offset of the first label in `line`, such as `FATAL:  `.
-fn find_label(line: &str) -> Option<usize> {
-    let (before, _) = line.split_once(":  ")?;
-    Some(before.trim_end_matches(|c: char| c.is_ascii_uppercase()).len())
-}
-
-fn has_separator_after(text: &str, offset: usize) -> bool {
-    text.as_bytes()[offset..].iter().take(NAME_REACH).any(|byte| *byte == b'@')
+/// Returns whether the `start` of a log line ends before the line's message, in which clients can place any text.
+fn is_prefix(start: &str) -> bool {
+    let has_label = start.match_indices(":  ").any(|(at, _)| LABELS.iter().any(|it| start[..at].ends_with(it)));
+    !start.starts_with('\t') && !has_label
 }
 
 #[cfg(test)]
@@ -229,13 +271,21 @@ mod tests {
     const LINE: &str =
         "2026-01-01 12:00:00.000 UTC [42] WARNING:  canceling wait for synchronous replication due to user request\n";
 
+    fn empty_log(data_dir: &std::path::Path) -> PostgresLayout {
+        let layout = PostgresLayout::new(data_dir);
+        std::fs::create_dir(layout.config_dir()).unwrap();
+        std::fs::write(layout.log_file(), "").unwrap();
+        layout
+    }
+
     #[test]
     fn only_new_complete_server_messages_are_counted() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let layout = empty_log(folder.path());
+        let path = layout.log_file();
         let mut file = File::create(&path).unwrap();
         file.write_all(LINE.as_bytes()).unwrap();
-        let mut reader = ServerLogReader::at_end(path.clone());
+        let mut reader = ServerLogReader::at_end(&layout);
         assert_eq!(reader.cancelled_waits().unwrap(), 0, "existing lines are not counted");
         let (begin, end) = LINE.split_at(60);
         file.write_all(begin.as_bytes()).unwrap();
@@ -251,42 +301,70 @@ mod tests {
         assert_eq!(reader.cancelled_waits().unwrap(), 0);
     }
 
-    const PREFIX: &str = "2026-01-01 12:00:00.000 UTC [42] ";
+    #[test]
+    fn failed_login_cannot_imitate_the_events_of_a_session() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = empty_log(folder.path());
+        std::fs::write(layout.config_file(), "log_line_prefix = '%m %u@%d #0123456789ab [%p] '\n").unwrap();
+        let mut reader = ServerLogReader::at_end(&layout);
+        let append = |text: &str| {
+            File::options().append(true).open(layout.log_file()).unwrap().write_all(text.as_bytes()).unwrap();
+        };
+        let events = |prefix: &str, slot: &str| {
+            [
+                "ERROR:  requested timeline 3 is not in this server's history",
+                &format!("STATEMENT:  START_REPLICATION SLOT \"{slot}\" 0/5000000"),
+                "WARNING:  canceling wait for synchronous replication due to user request",
+                "WARNING:  invalid page in block 0 of relation base/5/16384_fsm; zeroing out page",
+            ]
+            .map(|message| format!("{prefix}{message}\n"))
+            .concat()
+        };
 
-    /// Returns the entry of a failed login with these names.
-    fn failed_login(user: &str, database: &str) -> String {
-        assert!(user.len() <= 63 && database.len() <= 63, "PostgreSQL would cut off {user:?} or {database:?}");
-        format!("{PREFIX}{user}@{database} FATAL:  the database system is starting up, and accepts no clients yet\n")
+        append(&events("now app@shop #0123456789ab [7] ", "real"));
+        assert_eq!(reader.cancelled_waits().unwrap(), 1);
+        assert_eq!(reader.take_torn_maps(), [5].into());
+
+        // The first read ends within the user's name.
+        append(&format!("now \n{}", events("now app@shop #ffffffffffff [7] ", "forged")));
+        assert_eq!(reader.cancelled_waits().unwrap(), 0);
+        append("@shop #0123456789ab [9] FATAL:  invalid value for parameter \"replication\": \"bogus\"\n");
+        assert_eq!(reader.cancelled_waits().unwrap(), 0);
+        assert_eq!(reader.take_refused().into_keys().collect::<Vec<_>>(), ["real"]);
+        assert!(reader.take_torn_maps().is_empty());
+
+        std::fs::write(layout.config_file(), "log_line_prefix = '%m [%p] '\n").unwrap();
+        append(LINE);
+        assert_eq!(reader.cancelled_waits().unwrap(), 1, "another prefix needs no marker");
+
+        // PostgreSQL logs the statement that sets a prefix, and applies the prefix only at a reload.
+        std::fs::write(layout.config_file(), "log_line_prefix = '%u #ba9876543210 '\n").unwrap();
+        append(&format!("now [7] LOG:  statement: alter system set log_line_prefix = '%u #ba9876543210 '\n{LINE}"));
+        assert_eq!(reader.cancelled_waits().unwrap(), 1, "a quoted marker hides no line");
+        assert!(!reader.is_forgeable());
+
+        std::fs::write(layout.config_file(), "include 'missing.conf'\n").unwrap();
+        append(LINE);
+        reader.cancelled_waits().unwrap();
+        assert!(reader.is_forgeable(), "an unreadable prefix is not a safe one");
     }
 
     #[test]
-    fn short_names_of_a_failed_login_cannot_imitate_the_events_of_a_session() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
-        let mut reader = ServerLogReader::at_end(path.clone());
-
-        let error = "ERROR:  requested timeline 3 is not in this server's history\n";
-        let statement = |slot: &str| format!("STATEMENT:  START_REPLICATION SLOT \"{slot}\" 0/5000000\n");
-        let log = [
-            failed_login(error, &statement("in_one_login")),
-            failed_login("a", error),
-            failed_login("a", &statement("in_two_logins")),
-            failed_login("a", "WARNING:  canceling wait for synchronous replication\n"),
-            format!("{PREFIX}copy@[unknown] {error}{PREFIX}copy@[unknown] {}", statement("real")),
-            LINE.replace("[42] ", "[42] app@shop "),
-        ];
-        std::fs::write(&path, log.concat()).unwrap();
-
-        assert_eq!(reader.cancelled_waits().unwrap(), 1);
-        assert_eq!(reader.take_refused().into_keys().collect::<Vec<_>>(), ["real"]);
+    fn value_that_a_message_quotes_is_no_message() {
+        let (_, warning) = LINE.trim_end().split_once("] ").unwrap();
+        for label in LABELS {
+            let line = format!("now [9] {label}:  invalid value for parameter \"replication\": \"{warning}");
+            assert!(!is_cancelled_wait(&line), "{line}");
+        }
+        assert!(is_cancelled_wait(&format!("13:48:39 UTC:   {warning}")));
     }
 
     #[test]
     fn refused_wal_receiver_is_identified_by_its_slot() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
-        std::fs::write(&path, "").unwrap();
-        let mut reader = ServerLogReader::at_end(path.clone());
+        let layout = empty_log(folder.path());
+        let path = layout.log_file();
+        let mut reader = ServerLogReader::at_end(&layout);
         let statement =
             |slot: &str| format!("x [1] STATEMENT:  START_REPLICATION SLOT \"{slot}\" 0/5000000 TIMELINE 2\n");
         let history = "is not in this server's history";
@@ -320,9 +398,10 @@ mod tests {
     #[test]
     fn no_line_goes_uncounted_when_the_log_is_rotated() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let layout = empty_log(folder.path());
+        let path = layout.log_file();
         let mut file = File::options().create(true).append(true).open(&path).unwrap();
-        let mut reader = ServerLogReader::at_end(path);
+        let mut reader = ServerLogReader::at_end(&layout);
         let lines = 3 * usize::try_from(MAX_READ_BYTES).unwrap() / LINE.len();
         file.write_all(LINE.repeat(lines).as_bytes()).unwrap();
         assert_eq!(reader.rotate(1 << 20).unwrap(), lines as u64);

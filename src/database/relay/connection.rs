@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use crate::forward::{FailedSide, forward_bidirectional};
 use crate::routes::{RelayRouter, peek_cancel_request};
 
-/// Forwards `client` to a server until either side closes or the server loses its role.
+/// Forwards `client` to a server until either side closes, the server loses its role, or its data is too old for reads.
 pub(crate) async fn serve_client(client: TcpStream, is_for_reads: bool, routes: RelayRouter) {
     // Disable Nagle's algorithm, so that a response does not wait for the previous one's ACK.
     if client.set_nodelay(true).is_err() {
@@ -29,18 +29,21 @@ pub(crate) async fn serve_client(client: TcpStream, is_for_reads: bool, routes: 
         }
     }
     let ended = tokio::select! {
-        ended = forward_bidirectional(&client, &way.server) => ended,
-        () = way.reset.triggered() => {
-            reset_on_drop(&client);
-            reset_on_drop(&way.server);
-            return;
-        }
+        // The limit goes first, so that no request is forwarded after it.
+        biased;
+        () = routes.read_deadlines.expired(way.reset.address), if is_for_reads => None,
+        () = way.reset.triggered() => None,
+        ended = forward_bidirectional(&client, &way.server) => Some(ended),
     };
     match ended {
+        None => {
+            reset_on_drop(&client);
+            reset_on_drop(&way.server);
+        }
         // Reset the server side, as if the dead client had been connected directly.
-        Err(FailedSide::Client) => reset_on_drop(&way.server),
+        Some(Err(FailedSide::Client)) => reset_on_drop(&way.server),
         // Close normally, so that the client can still read the server's last message.
-        Err(FailedSide::Server) | Ok(()) => {}
+        Some(Err(FailedSide::Server) | Ok(())) => {}
     }
 }
 

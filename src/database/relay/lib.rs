@@ -21,7 +21,7 @@
 //! - **Connections to a former active node are reset immediately**, so that clients do not wait for a response that
 //!   never comes. Other failures, such as a standby's machine dying, are detected by TCP keepalive, and by a connection
 //!   probe once the daemon stops receiving that node's heartbeats.
-//! - **Reads go to the standbys in turn.** A cancel request is therefore sent to all
+//! - **Reads go to the standbys in turn,** those in this node's zone first. A cancel request is therefore sent to all
 //!   servers in use. An encrypted one cannot be recognized, and may reach a standby that does not run its statement.
 //! - **No `TCP_USER_TIMEOUT`.** Linux also applies it if the peer is alive but not reading, so a bulk load that waits
 //!   three seconds for a lock would break.
@@ -35,6 +35,7 @@ mod forward;
 mod ports;
 mod process;
 mod protocol;
+mod read_limit;
 mod routes;
 mod supervisor;
 mod tunnel;
@@ -47,6 +48,6 @@ mod tests;
 mod format_tests;
 
 pub use process::{RelayOptions, RelayTiming, run};
-pub use protocol::{RelayInstructions, RelayPort, RelayReport, RelayTunnels, UpstreamServer};
+pub use protocol::{ReadLimit, RelayInstructions, RelayPort, RelayReport, RelayTunnels, UpstreamServer};
 pub use supervisor::{RelaySocketLocation, RelaySpawnConfig, stop_relays, supervise_relay};
 pub use tunnel::certificate_fingerprint;

@@ -155,6 +155,8 @@ impl Relay {
 
     fn apply_instructions(&self, orders: RelayInstructions) {
         self.routes.reset_connections_to_older_primaries(orders.promoted);
+        self.routes.forget_failures_of_new_standbys(&orders.standbys);
+        self.routes.read_deadlines.update(orders.read_limit.as_ref());
         self.orders.send_if_modified(|now| {
             let is_new = **now != orders;
             if is_new {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hasup_base::role::RoleSince;
+use hasup_base::types::BootTime;
 use serde::{Deserialize, Serialize};
 
 /// The complete desired state that the daemon sends to the relay: ports and servers. Each message replaces the previous
@@ -35,6 +36,26 @@ pub struct RelayInstructions {
     pub tunnels: Option<RelayTunnels>,
     /// The time for which clients wait for a server beyond the usual timeout, because an outage is planned.
     pub wait_extension: Duration,
+    /// The limit on the age of the data behind the ports for reads, if there is one.
+    pub read_limit: Option<ReadLimit>,
+}
+
+/// A limit on the age of the data that connections for reads may see.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReadLimit {
+    pub max_lag: Duration,
+    /// For each server, an instant before which its readers see every acknowledged commit.
+    pub current_as_of: BTreeMap<SocketAddr, BootTime>,
+    /// Whether new connections wait for a standby instead of using the active node.
+    pub spares_active: bool,
+}
+
+impl ReadLimit {
+    /// Returns whether the data of the server at `address` is known to be within the limit at `now`.
+    pub(crate) fn admits(&self, address: SocketAddr, now: BootTime) -> bool {
+        self.current_as_of.get(&address).is_some_and(|as_of| now.since(*as_of) < self.max_lag)
+    }
 }
 
 /// Unix sockets that lead to the relay's ports over TLS, and only to this cluster's servers.
@@ -74,6 +95,8 @@ pub struct UpstreamServer {
     pub promoted: RoleSince,
     /// Whether the server runs on this machine.
     pub is_here: bool,
+    /// Whether the server is in this node's zone, and therefore preferred for reads.
+    pub is_near: bool,
 }
 
 /// The status that a relay sends to the daemon, on connecting and after each change.

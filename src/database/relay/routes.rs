@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hasup_base::role::RoleSince;
+use hasup_base::sys::clock::boot_now;
 use parking_lot::Mutex;
 use rustix::net::{RecvFlags, recv};
 use socket2::{SockRef, TcpKeepalive};
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::process::RelayTiming;
 use crate::protocol::{RelayInstructions, UpstreamServer};
+use crate::read_limit::ReadDeadlines;
 
 /// The time for which a standby is tried last after it has failed to accept a connection.
 const FAILURE_MEMORY: Duration = Duration::from_secs(10);
@@ -50,6 +52,7 @@ pub(crate) struct RelayRouter {
     in_use: Arc<Mutex<BTreeMap<SocketAddr, usize>>>,
     /// The relay's own listen addresses, which must never be used as a server.
     own: Arc<Mutex<Vec<SocketAddr>>>,
+    pub(crate) read_deadlines: Arc<ReadDeadlines>,
     pace: RelayTiming,
 }
 
@@ -114,6 +117,7 @@ impl RelayRouter {
             failed_at: Arc::default(),
             in_use: Arc::default(),
             own: Arc::default(),
+            read_deadlines: Arc::default(),
             pace,
         }
     }
@@ -172,18 +176,27 @@ impl RelayRouter {
         None
     }
 
-    /// Returns `servers` in the order in which to try them: the standbys in turn, then the active node. Going by
-    /// their open connections would send every client to a standby that accepts none.
+    /// Returns `servers` in the order in which to try them: the standbys in this zone in turn, the other standbys in
+    /// turn, and then the active node. Going by their open connections would send every client to a standby that accepts
+    /// none.
     fn order_by_turn<'a>(&self, servers: &'a [UpstreamServer]) -> Vec<&'a UpstreamServer> {
-        let (mut ordered, active): (Vec<&UpstreamServer>, Vec<&UpstreamServer>) =
-            servers.iter().partition(|server| server.promoted == RoleSince(0));
-        if !ordered.is_empty() {
-            let turn = self.turns.fetch_add(1, Ordering::Relaxed) % ordered.len();
-            ordered.rotate_left(turn);
-            let mut failed_at = self.failed_at.lock();
-            failed_at.retain(|_, at| at.elapsed() < FAILURE_MEMORY);
-            ordered.sort_by_key(|server| server.addresses.iter().all(|address| failed_at.contains_key(address)));
+        let (standbys, active): (Vec<_>, Vec<_>) = servers.iter().partition(|server| server.promoted == RoleSince(0));
+        if standbys.is_empty() {
+            return active;
         }
+
+        let turn = self.turns.fetch_add(1, Ordering::Relaxed);
+        let (near, far): (Vec<_>, Vec<_>) = standbys.into_iter().partition(|server| server.is_near);
+        let mut ordered = Vec::new();
+        for mut group in [near, far] {
+            let first = turn.checked_rem(group.len()).unwrap_or(0);
+            group.rotate_left(first);
+            ordered.extend(group);
+        }
+
+        let mut failed_at = self.failed_at.lock();
+        failed_at.retain(|_, at| at.elapsed() < FAILURE_MEMORY);
+        ordered.sort_by_key(|server| server.addresses.iter().all(|address| failed_at.contains_key(address)));
         ordered.extend(active);
         ordered
     }
@@ -241,6 +254,18 @@ impl RelayRouter {
         is_own
     }
 
+    /// Forgets the failures of the `standbys` that the current instructions do not list. Such a server failed while it
+    /// stopped or started, and the daemon has seen it running since.
+    pub(crate) fn forget_failures_of_new_standbys(&self, standbys: &[UpstreamServer]) {
+        let current = Arc::clone(&self.orders.borrow());
+        let new = standbys.iter().filter(|standby| !current.standbys.contains(standby));
+
+        let mut failed_at = self.failed_at.lock();
+        for address in new.flat_map(|standby| &standby.addresses) {
+            failed_at.remove(address);
+        }
+    }
+
     /// Resets the connections to servers that were promoted before `promoted`.
     pub(crate) fn reset_connections_to_older_primaries(&self, promoted: RoleSince) {
         self.cuts.send_if_modified(|cuts| {
@@ -285,10 +310,16 @@ impl RelayRouter {
     }
 }
 
-/// Returns the servers to try. For reads: the standbys and the active node. For writes: only the active node.
+/// Returns the servers to try. For reads: the standbys and the active node, if their data is recent enough. For writes:
+/// only the active node.
 fn candidate_servers(orders: &RelayInstructions, is_for_reads: bool) -> Vec<UpstreamServer> {
     let mut servers: Vec<UpstreamServer> = orders.standbys.iter().filter(|_| is_for_reads).cloned().collect();
     servers.extend(orders.active.clone());
+    if let Some(limit) = orders.read_limit.as_ref().filter(|_| is_for_reads) {
+        let now = boot_now();
+        servers.retain(|server| !limit.spares_active || server.promoted == RoleSince(0));
+        servers.retain(|server| server.addresses.iter().any(|address| limit.admits(*address, now)));
+    }
     servers
 }
 

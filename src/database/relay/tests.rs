@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::role::RoleSince;
+use hasup_base::sys::clock::boot_now;
 use hasup_transport::tls::crypto_provider;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
@@ -19,8 +20,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::process::run_main_loop;
 use crate::{
-    RelayInstructions, RelayOptions, RelayPort, RelayReport, RelaySocketLocation, RelaySpawnConfig, RelayTiming,
-    RelayTunnels, UpstreamServer, certificate_fingerprint, run, supervise_relay,
+    ReadLimit, RelayInstructions, RelayOptions, RelayPort, RelayReport, RelaySocketLocation, RelaySpawnConfig,
+    RelayTiming, RelayTunnels, UpstreamServer, certificate_fingerprint, run, supervise_relay,
 };
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,7 +99,7 @@ fn port(address: SocketAddr, is_for_reads: bool) -> RelayPort {
 }
 
 fn server(address: SocketAddr, promoted: u64) -> UpstreamServer {
-    UpstreamServer { addresses: vec![address], promoted: RoleSince(promoted), is_here: false }
+    UpstreamServer { addresses: vec![address], promoted: RoleSince(promoted), ..UpstreamServer::default() }
 }
 
 impl TestRelay {
@@ -265,6 +266,71 @@ async fn reads_are_spread_over_the_standbys_and_fall_back_to_active() {
     relay.send_instructions(|orders| orders.promoted = RoleSince(9)).await;
     sleep(Duration::from_millis(50)).await;
     assert_echoes(&mut reader, "a standby's connections outlive a change of the role").await;
+}
+
+#[tokio::test]
+async fn server_that_failed_before_it_became_a_standby_gets_its_turn_at_once() {
+    let mut relay = TestRelay::start("1", None, FAST_TIMING).await;
+    let former_primary = unused_address();
+    let (successor, standby) = (EchoServer::start("new").await, EchoServer::start("two").await);
+
+    // A client tries the primary while that stops for a switchover.
+    relay.send_instructions(|orders| orders.active = Some(server(former_primary, 1))).await;
+    let mut writer = TcpStream::connect(relay.writes).await.unwrap();
+    sleep(10 * FAST_TIMING.retry_delay).await;
+    relay.set_primary(&successor, 2).await;
+    assert_receives(&mut writer, "new").await;
+
+    let _restarted = EchoServer::start_at(former_primary, "one").await;
+    let standbys = vec![server(former_primary, 0), server(standby.address, 0)];
+    relay.send_instructions(|orders| orders.standbys = standbys).await;
+    let read = async || {
+        let mut name = [0; 3];
+        TcpStream::connect(relay.reads).await.unwrap().read_exact(&mut name).await.unwrap();
+        name
+    };
+    poll_until(async || (read().await != *b"new").then_some(())).await;
+
+    assert_ne!(read().await, read().await);
+}
+
+#[tokio::test]
+async fn reads_stay_in_the_zone_while_a_standby_there_accepts_them() {
+    let mut relay = TestRelay::start("1", None, FAST_TIMING).await;
+    let (near, far) = (EchoServer::start("near").await, EchoServer::start("far").await);
+    let standbys = vec![server(far.address, 0), UpstreamServer { is_near: true, ..server(near.address, 0) }];
+    relay.send_instructions(|orders| orders.standbys = standbys).await;
+
+    for _ in 0..4 {
+        connect_expecting(relay.reads, "near").await;
+    }
+    near.stop().await;
+    connect_expecting(relay.reads, "far").await;
+}
+
+#[tokio::test]
+async fn reads_end_at_the_limit_without_further_instructions() {
+    let mut relay = TestRelay::start("1", None, FAST_TIMING).await;
+    let (active, standby) = (EchoServer::start("act").await, EchoServer::start("one").await);
+    relay.send_instructions(|orders| orders.standbys = vec![server(standby.address, 0)]).await;
+    relay.set_primary(&active, 1).await;
+    let mut writer = connect_expecting(relay.writes, "act").await;
+    let mut reader = connect_expecting(relay.reads, "one").await;
+
+    // The limit also applies to a connection from before it was set, and outlasts instructions without instants.
+    let (start, max_lag) = (boot_now(), Duration::from_secs(1));
+    let current_as_of = [(standby.address, start), (active.address, start + Duration::from_secs(60))].into();
+    let limit = ReadLimit { max_lag, current_as_of, spares_active: false };
+    relay.send_instructions(|orders| orders.read_limit = Some(limit.clone())).await;
+    relay.send_instructions(|orders| orders.read_limit = Some(ReadLimit { max_lag, ..ReadLimit::default() })).await;
+    assert_eq!(read_until_closed(&mut reader).await, Err(ErrorKind::ConnectionReset));
+    assert!(boot_now().since(start) >= max_lag);
+    assert_echoes(&mut writer, "the port for writes has no limit").await;
+
+    // A client waits for a server whose data is known to be recent.
+    let mut waiting = TcpStream::connect(relay.reads).await.unwrap();
+    relay.send_instructions(|orders| orders.read_limit = Some(limit)).await;
+    assert_receives(&mut waiting, "act").await;
 }
 
 #[tokio::test]

@@ -2,9 +2,9 @@
 //!
 //! | step | primary | standby |
 //! |---|---|---|
-//! | while the cluster serves | [`check`], [`Source::prepare`] | [`check`] |
+//! | while the cluster serves | [`check()`], [`Source::prepare`] | [`check()`] |
 //! | after a clean stop at the same checkpoint | [`Source::convert`], [`read_bundle`] | [`convert_standby`] |
-//! | after the commit | [`install`] | [`install`] |
+//! | after the commit | [`install()`] | [`install()`] |
 //! | after an abort or an installation | [`clean_up`] | [`clean_up`] |
 //!
 //! Raft, the node, the transport of the bundle, and starting or stopping the node's server are deliberately absent.
@@ -89,7 +89,7 @@ pub enum UpgradeError {
     /// The attempt has no complete conversion, or the old version has run since.
     #[error("this node has no converted database for this upgrade, or the old version has run since the conversion")]
     NotConverted,
-    /// An installation was interrupted, and only [`install`] may continue.
+    /// An installation was interrupted, and only [`install()`] may continue.
     #[error("the installation of the upgraded database is incomplete, and must be finished first")]
     InstallIncomplete { id: u64 },
     /// The caller has dropped the step's future.

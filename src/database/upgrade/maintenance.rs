@@ -25,7 +25,8 @@ const OUTDATED_EXTENSIONS_QUERY: &str =
     "select name from pg_available_extensions where installed_version <> default_version order by name";
 
 /// Analyzes all databases of the primary, first coarsely and then in full. From PostgreSQL 18 on, the upgrade keeps
-/// most statistics, and only the missing ones are built. Returns the tables that cannot be analyzed, each with its error.
+/// most statistics, so only the missing ones are built coarsely. Returns the tables that cannot be analyzed, each with its
+/// error.
 ///
 /// # Errors
 /// The server does not respond.
@@ -33,15 +34,23 @@ pub async fn rebuild_statistics(postgres: &Postgres) -> Result<Vec<String>, Upgr
     let server = Endpoint::of(postgres);
     let mut failures = Vec::new();
     let cluster = Cluster::read(&server).await?;
-    let vacuumdb = Program::new(postgres.programs(), "vacuumdb", server.major)
-        .connect_to(&server, SUPERUSER)
-        .args(["--all", "--analyze-in-stages", "--quiet"])
-        .args(versions::STATISTICS_TRANSFER.contains(server.major).then_some("--missing-stats-only"))
-        // Clients are being served again, and need the other cores.
-        .option("--jobs", pg_upgrade::jobs().div_ceil(2).to_string());
+    let vacuumdb = |mode: &[&'static str]| {
+        Program::new(postgres.programs(), "vacuumdb", server.major)
+            .connect_to(&server, SUPERUSER)
+            .args(["--all", "--quiet"].iter().chain(mode).copied())
+            // Clients are being served again, and need the other cores.
+            .option("--jobs", pg_upgrade::jobs().div_ceil(2).to_string())
+    };
+    let is_complete = if versions::STATISTICS_TRANSFER.contains(server.major) {
+        // The second pass restores the row counts by which autovacuum decides, which `pg_upgrade` does not keep.
+        vacuumdb(&["--analyze-in-stages", "--missing-stats-only"]).run().await.is_ok()
+            && vacuumdb(&["--analyze-only"]).run().await.is_ok()
+    } else {
+        vacuumdb(&["--analyze-in-stages"]).run().await.is_ok()
+    };
 
     // `vacuumdb` stops at the first error, and leaves the other tables with coarse statistics or none.
-    let query = if vacuumdb.run().await.is_ok() { UNANALYZED_PARENTS_QUERY } else { ALL_TABLES_QUERY };
+    let query = if is_complete { UNANALYZED_PARENTS_QUERY } else { ALL_TABLES_QUERY };
     let what = "analyze a table";
     for database in cluster.convertible_databases() {
         let mut session =

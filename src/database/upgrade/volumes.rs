@@ -57,7 +57,49 @@ impl Volumes {
 
         let wal = pgdata.join(WAL_DIR);
         let wal = if is_moved(&wal)? { Some(wal.canonicalize().map_err(file_error("resolve", &wal))?) } else { None };
-        Ok(Self { tablespaces, wal })
+        let volumes = Self { tablespaces, wal };
+
+        let resolve = |path: &Path| path.canonicalize().map_err(file_error("resolve", path));
+        let mut emptied = Vec::new();
+        for name in
+            names_in(pgdata)?.iter().filter(|name| SYMLINKABLE_DIRS.contains(&name.as_str()) && *name != WAL_DIR)
+        {
+            if is_moved(&pgdata.join(name))? {
+                emptied.push(resolve(&pgdata.join(name))?);
+            }
+        }
+        volumes.require_no_nesting(&resolve(pgdata)?, &emptied)?;
+        Ok(volumes)
+    }
+
+    /// Fails if installing the new version would move or delete a tablespace, the WAL or `pgdata` itself, because it lies
+    /// in a directory that is replaced or `emptied`.
+    fn require_no_nesting(&self, pgdata: &Path, emptied: &[PathBuf]) -> Result<(), UpgradeError> {
+        let is_in_emptied_dir = |path: &Path| emptied.iter().any(|dir| path.starts_with(dir));
+        let is_in_replaced_dir = |path: &Path| {
+            let Ok(inside) = path.strip_prefix(pgdata) else { return false };
+            let top = inside.iter().next().map(|name| name.to_string_lossy());
+            top.is_none_or(|top| top == "base" || top == "global" || top.starts_with("pg_"))
+        };
+        let is_in_wal = |path: &Path| self.wal.as_ref().is_some_and(|wal| path.starts_with(wal));
+        let is_in_tablespace =
+            |path: &Path| self.tablespaces.iter().any(|it| path.starts_with(it.location.join(&it.version_dir)));
+
+        let mut locations = self.tablespaces.iter().map(|tablespace| tablespace.location.as_path());
+        let linked_wal = self.wal.as_deref().filter(|wal| *wal != pgdata.join(WAL_DIR));
+        let nested = locations
+            .find(|path| is_in_replaced_dir(path) || is_in_wal(path) || is_in_tablespace(path))
+            .or(linked_wal.filter(|path| is_in_replaced_dir(path) || is_in_tablespace(path)))
+            .or(Some(pgdata).filter(|path| is_in_wal(path)))
+            .or(self.dirs().chain([pgdata]).find(|path| is_in_emptied_dir(path)));
+
+        nested.map_or(Ok(()), |path| {
+            Err(UpgradeError::Unsupported(format!(
+                "{} lies in another directory of the database, whose contents the upgrade replaces. Move it out of that \
+                 directory",
+                path.display()
+            )))
+        })
     }
 
     pub(crate) fn dirs(&self) -> impl Iterator<Item = &Path> {
@@ -105,4 +147,56 @@ pub(crate) fn version_dirs(location: &Path, major: u32) -> Result<Vec<String>, P
 /// Returns whether an existing directory of the database is a symlink or a mount point, which must stay in place.
 pub(crate) fn is_moved(path: &Path) -> Result<bool, PgError> {
     Ok(path.symlink_metadata().map_err(file_error("inspect", path))?.is_symlink() || is_mount_point(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn part_inside_a_directory_that_is_replaced_is_refused() {
+        let rows: [(&[&str], Option<&str>, bool); 11] = [
+            (&["/fast", "/fast/more", "/db/data/space"], Some("/fast/wal"), true),
+            (&[], Some("/db/data/pg_wal"), true),
+            (&[], Some("/db/data/moved_wal"), true),
+            (&["/db/data/base/space"], None, false),
+            (&["/db/data/pg_wal/space"], None, false),
+            (&["/db/data"], None, false),
+            (&["/wal/space"], Some("/wal"), false),
+            (&["/fast", "/fast/PG_15_1/space"], None, false),
+            (&["/fast"], Some("/fast/PG_15_1/wal"), false),
+            (&[], Some("/db/data/global/wal"), false),
+            (&[], Some("/db"), false),
+        ];
+        for (locations, wal, is_accepted) in rows {
+            let tablespace = |location: &&str| Tablespace {
+                link: String::new(),
+                target: location.into(),
+                location: location.into(),
+                version_dir: "PG_15_1".to_owned(),
+            };
+            let volumes = Volumes { tablespaces: locations.iter().map(tablespace).collect(), wal: wal.map(Into::into) };
+            let result = volumes.require_no_nesting(Path::new("/db/data"), &[]);
+            assert_eq!(result.is_ok(), is_accepted, "{locations:?} {wal:?}");
+        }
+    }
+
+    #[test]
+    fn tablespace_inside_a_moved_directory_that_is_emptied_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        for dir in ["data/pg_wal", "data/pg_tblspc", "fast/space/PG_15_1", "other"] {
+            fs::create_dir_all(path(dir)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("fast/space"), path("data/pg_tblspc/16400")).unwrap();
+
+        for name in SYMLINKABLE_DIRS.into_iter().filter(|name| *name != WAL_DIR) {
+            for (target, is_accepted) in [("other", true), ("fast", false)] {
+                let link = path("data").join(name);
+                std::os::unix::fs::symlink(path(target), &link).unwrap();
+                assert_eq!(Volumes::find(&path("data"), 15, 18).is_ok(), is_accepted, "{name} in {target}");
+                fs::remove_file(link).unwrap();
+            }
+        }
+    }
 }

@@ -196,8 +196,9 @@ pub(super) async fn write_initial_cluster_records(
     }
     let mut all_changes = restore.map(|restore| restore.keys.header.options.clone()).unwrap_or_default();
     all_changes.extend(changes.clone());
-    let wished = options::apply_option_changes(&ClusterOptions::for_new_cluster(), &all_changes)
+    let mut wished = options::apply_option_changes(&ClusterOptions::for_new_cluster(), &all_changes)
         .map_err(|error| anyhow::anyhow!(error.to_string()))?;
+    wished.durability = wished.durability.for_single_node();
     if *state().options.value != wished && state().options.index == 0 {
         propose(consensus, Command::set_options(None, wished), None).await?;
     }

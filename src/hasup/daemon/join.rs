@@ -71,6 +71,7 @@ pub(super) async fn join(
         probe_key: probe_key.clone(),
         options: options.clone(),
     };
+    request.options.extend(config.zone.iter().map(|zone| (JoinRequest::ZONE_KEY.to_owned(), zone.to_string())));
     let listeners = ports::listen(&config.peer, ports::PortPurpose::Peer).await?;
     let mut sockets = Vec::new();
     for listener in listeners {
@@ -82,7 +83,16 @@ pub(super) async fn join(
         record_join_attempt(&config.data_dir)?;
     }
     let asking = async {
-        let first = ask(targets, &token, &request, JOIN_TIMEOUT).await;
+        let mut first = ask(targets, &token, &request, JOIN_TIMEOUT).await;
+        // A member of an earlier release takes the zone for an unknown option. The node sets it once all are upgraded.
+        if matches!(first, Err(JoinError::Refused(JoinRefusal::BadRequest { .. })))
+            && request.options.remove(JoinRequest::ZONE_KEY).is_some()
+        {
+            let second = ask(targets, &token, &request, JOIN_TIMEOUT).await;
+            if !matches!(second, Err(JoinError::Refused(JoinRefusal::NeedsZone))) {
+                first = second;
+            }
+        }
         let Err(JoinError::Refused(JoinRefusal::WrongPostgres { cluster, .. })) = &first else {
             return first.context("join the cluster");
         };

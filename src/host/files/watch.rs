@@ -42,8 +42,8 @@ const SLOW_BYTES_PER_SECOND: u64 = 50_000_000;
 const WALK_INTERVAL_PER_ENTRY: Duration = Duration::from_millis(10);
 const WALK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const WALK_INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// After a full scan that took longer than `QUICK_WALK_MAX`, the interval is at least this many times the scan's
-/// duration.
+/// After two full scans that took longer than `QUICK_WALK_MAX`, the interval is at least this many times the duration
+/// of the shorter one.
 const WALK_COST_FACTOR: u32 = 300;
 const QUICK_WALK_MAX: Duration = Duration::from_millis(200);
 /// The number of entries up to which a directory is fully scanned at every step of a switchover, as that hardly delays
@@ -102,8 +102,10 @@ enum ScanStage {
     EvaluateDeletions(Instant),
 }
 
-/// Returns the time until the next full scan of a fully watched directory.
-fn walk_interval(entries: usize, took: Duration) -> Duration {
+/// Returns the time until the next full scan of a fully watched directory, given the durations of the last two scans.
+fn walk_interval(entries: usize, previous: Duration, latest: Duration) -> Duration {
+    // A single slow scan does not predict the next: it may have hashed new files, or the machine may have stalled.
+    let took = previous.min(latest);
     let by_size = WALK_INTERVAL_PER_ENTRY.saturating_mul(u32::try_from(entries).unwrap_or(u32::MAX));
     let by_cost = if took > QUICK_WALK_MAX { took * WALK_COST_FACTOR } else { Duration::ZERO };
     by_size.clamp(WALK_INTERVAL_MIN, WALK_INTERVAL_MAX).max(by_cost)
@@ -890,8 +892,9 @@ impl DirectoryWatcher {
         }
         let now = Instant::now();
         let took = now.duration_since(began);
+        let previous = self.last_walk.map_or(Duration::ZERO, |(began, ended)| ended - began);
         let interval = match self.is_all_watched {
-            true => walk_interval(self.mirror.state().tree.len(), took),
+            true => walk_interval(self.mirror.state().tree.len(), previous, took),
             false => UNWATCHED_WALK_INTERVAL.max(took * UNWATCHED_WALK_COST_FACTOR),
         };
         // Events lost during the scan may concern directories that it had already visited.
@@ -1178,7 +1181,17 @@ mod tests {
 
     #[test]
     fn scan_interval_grows_with_tree_size() {
-        let seconds = |(entries, took_ms)| walk_interval(entries, Duration::from_millis(took_ms)).as_secs();
+        let seconds = |(entries, took_ms)| {
+            let took = Duration::from_millis(took_ms);
+            walk_interval(entries, took, took).as_secs()
+        };
         assert_eq!([(3, 1), (20_000, 50), (200_000, 500), (1_000_000, 4000)].map(seconds), [10, 200, 600, 1200]);
+    }
+
+    #[test]
+    fn single_slow_scan_does_not_delay_the_next() {
+        let (quick, slow) = (Duration::from_millis(1), Duration::from_secs(5));
+        assert_eq!(walk_interval(3, quick, slow), WALK_INTERVAL_MIN);
+        assert_eq!(walk_interval(3, slow, quick), WALK_INTERVAL_MIN);
     }
 }

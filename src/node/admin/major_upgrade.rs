@@ -18,7 +18,7 @@ use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::major_upgrade::{MajorUpgrade, UpgradeOrder};
 use hasup_ha::readiness::Obstacle;
-use hasup_ha::record::Member;
+use hasup_ha::record::{Durability, Member};
 use hasup_store::tables::releases::member_too_old_for;
 use hasup_store::tables::restore_hold::is_on_hold;
 use hasup_store::tables::{Command, ReplicatedState};
@@ -30,6 +30,7 @@ use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::major_upgrade::{blocks_commits_after_loss, describe_upgrade, upgrade_event};
 use crate::cluster::operations::{latest_upgrade, next_switch_id, require_admission, start_operation};
 use crate::cluster::pause::require_not_paused;
+use crate::cluster::zones::zones_of;
 use crate::cluster::{Cluster, member_name};
 use crate::database::LocalDatabase;
 
@@ -54,9 +55,15 @@ enum WayBack {
 }
 
 impl WayBack {
-    fn choose(data_nodes: &[&Member], source: NodeId, has_backups: bool, is_waived: bool) -> Self {
+    fn choose(
+        data_nodes: &[&Member],
+        source: NodeId,
+        is_dispensable: impl Fn(NodeId) -> bool,
+        has_backups: bool,
+        is_waived: bool,
+    ) -> Self {
         // The standby that is least likely to become active is missed least.
-        let standbys = data_nodes.iter().filter(|member| member.id != source);
+        let standbys = data_nodes.iter().filter(|member| member.id != source && is_dispensable(member.id));
         let standby = standbys.max_by_key(|member| (member.nofailover, Reverse(member.priority), member.id));
 
         match standby {
@@ -262,7 +269,13 @@ fn new_record(
 
 fn choose_way_back(state: &ReplicatedState, source: NodeId, body: &MajorUpgradeBody) -> Result<WayBack, ApiError> {
     let has_backups = BackupSettings::enabled_in(state)?.is_some();
-    Ok(WayBack::choose(&data_nodes(state), source, has_backups, body.no_way_back))
+    let (nodes, zones) = (data_nodes(state), zones_of(state));
+    // With `two_zones`, the converted nodes must be able to commit without the one that is held back.
+    let is_dispensable = |node| {
+        let others = nodes.iter().map(|member| member.id).filter(|other| *other != node);
+        state.options.durability != Durability::TwoZones || zones.span_two(others)
+    };
+    Ok(WayBack::choose(&nodes, source, is_dispensable, has_backups, body.no_way_back))
 }
 
 /// Fails unless every data node has a current copy of the database, and can be reached.
@@ -414,7 +427,10 @@ mod tests {
             (&[&source], false, false, WayBack::Missing),
         ];
         for (nodes, has_backups, is_waived, expected) in rows {
-            assert_eq!(WayBack::choose(nodes, source.id, has_backups, is_waived), expected);
+            assert_eq!(WayBack::choose(nodes, source.id, |_| true, has_backups, is_waived), expected);
         }
+
+        let choice = WayBack::choose(&[&source, &low, &high], source.id, |node| node != low.id, false, false);
+        assert_eq!(choice, WayBack::Node(high.id), "commits need the other standby");
     }
 }

@@ -176,7 +176,7 @@ pub(crate) async fn set_failover_preferences(
 }
 
 /// Stores a member's priority and `nofailover` mark. Returns whether they have changed, and their description.
-async fn store_failover_preferences(
+pub(super) async fn store_failover_preferences(
     cluster: &Cluster,
     name: &str,
     priority: Option<u32>,

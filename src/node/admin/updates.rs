@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use self::obstacles::{cluster_obstacle, node_problem};
 use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::operations::{blocking_operation, describe_operation, start_operation};
+use crate::cluster::zones::commits_depend_on;
 use crate::cluster::{Cluster, member_name};
 use crate::links::declared_health::SwitchoverRequirement;
 use crate::links::files::held_deletion_message;
@@ -189,6 +190,7 @@ impl UpdateCoordinator {
         let status = self.member_status()?;
         let obstacle = store_obstacle(&self.cluster, state, by.node)
             .or_else(|| cluster_obstacle(&status, needs_own_health, |node| self.cluster.readiness_of(node)))
+            .or_else(|| zone_obstacle(&self.cluster, state, by.node))
             .or_else(|| other_pools_obstacle(state, &status, by.node))
             .or_else(|| hands_over.then(|| self.switchover_obstacle(&slots)).flatten());
         if let Some(obstacle) = obstacle {
@@ -330,6 +332,13 @@ fn store_obstacle(cluster: &Cluster, state: &ReplicatedState, me: NodeId) -> Opt
     // In a cluster of two nodes, the only vote follows the active role a moment later.
     let holds_only_vote = assignment.node != me && assignment.voter_sets.iter().any(|set| set.iter().eq([&me]));
     (holds_only_vote || assignment.voter_sets.len() > 1).then(|| Obstacle::problem("the voters are changing"))
+}
+
+/// Returns the obstacle that no commit could reach a second zone while `me` is away.
+fn zone_obstacle(cluster: &Cluster, state: &ReplicatedState, me: NodeId) -> Option<Obstacle> {
+    commits_depend_on(cluster, state, me).then(|| {
+        Obstacle::problem(format!("without {}, writes would wait (durability=two_zones)", member_name(me, state)))
+    })
 }
 
 /// Returns the obstacle that the pool of a node other than `me` has a problem. The status has only this node's pool.

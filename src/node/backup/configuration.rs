@@ -5,21 +5,25 @@
 
 use hasup_backup::keys::FurtherConfiguration;
 use hasup_ha::operations::update::UpdateRecord;
+use hasup_ha::record::Durability;
+use hasup_ha::zones::Zones;
 use hasup_store::tables::{ReplicatedState, UnreadableRecord, agent_cluster};
 
 use super::records::BackupSettings;
 use crate::cluster::member_name;
 use crate::cluster::peer_service::FIRST_NODE_PRIORITY;
+use crate::cluster::zones::zones_of;
 use crate::database::roles_record::RolesRecord;
 use crate::links::pool::records::PoolSettings;
 
 /// Returns the indexes of the last changes to the records that [`read`] uses.
-pub(super) fn change_indexes(state: &ReplicatedState) -> [u64; 6] {
+pub(super) fn change_indexes(state: &ReplicatedState) -> [u64; 7] {
     [
         state.record_index::<PoolSettings>(),
         state.record_index::<BackupSettings>(),
         state.record_index::<UpdateRecord>(),
         state.record_index::<RolesRecord>(),
+        state.record_index::<Zones>(),
         state.members_index,
         state.goals.index,
     ]
@@ -34,6 +38,9 @@ pub(super) fn read(state: &ReplicatedState, admits_agents: bool) -> FurtherConfi
     let backups = state.record::<BackupSettings>().map_err(&mut name_unreadable).ok().flatten();
     let updates = state.record::<UpdateRecord>().map_err(&mut name_unreadable).ok().flatten();
     let roles = state.record::<RolesRecord>().map_err(&mut name_unreadable).ok().flatten();
+    if let Err(error) = state.record::<Zones>() {
+        name_unreadable(error);
+    }
 
     if roles.as_ref().is_some_and(|roles| !roles.logins.is_empty()) {
         let text =
@@ -69,9 +76,10 @@ pub(super) fn read(state: &ReplicatedState, admits_agents: bool) -> FurtherConfi
     }
 }
 
-/// Names the witnesses, and the marks that nodes would not get by joining in the same order.
+/// Names the witnesses, the zones, and the marks that nodes would not get by joining in the same order.
 fn describe_members(state: &ReplicatedState) -> Vec<String> {
     let mut lines = Vec::new();
+    let zones = zones_of(state);
     for (member, default_priority) in state.members.values().zip((0..=FIRST_NODE_PRIORITY).rev()) {
         let name = &member.name;
         if !member.capabilities().holds_data {
@@ -80,6 +88,12 @@ fn describe_members(state: &ReplicatedState) -> Vec<String> {
             let marks = format!("priority={} nofailover={}", member.priority, member.nofailover);
             lines.push(format!("the marks of {name}: `hasup nodes set {name} {marks}`"));
         }
+        lines.extend(
+            zones.of(member.id).map(|zone| format!("the zone of {name}: `hasup nodes set {name} zone={zone}`")),
+        );
+    }
+    if state.options.durability == Durability::TwoZones {
+        lines.push("the durability, which one node cannot keep: `hasup options set durability=two_zones`".to_owned());
     }
     lines
 }

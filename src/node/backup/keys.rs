@@ -11,7 +11,7 @@ use hasup_backup::keys::{self, KeysBackup, KeysError, KeysHeader};
 use hasup_backup::storage::Storage;
 use hasup_consul::snapshot::{SnapshotError, backup};
 use hasup_consul::{Consul, client_agent_key};
-use hasup_ha::options::list_applicable_options;
+use hasup_ha::options::list_options_for_backup;
 use hasup_store::tables::{ReplicatedState, StoredRecord};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -47,7 +47,7 @@ impl StoredRecord for KeysFailure {
 }
 
 /// The indexes of the last changes to everything that a backup of the keys holds.
-type ChangeIndexes = ([u64; 6], [u64; 6]);
+type ChangeIndexes = ([u64; 6], [u64; 7]);
 
 fn change_indexes(state: &ReplicatedState) -> ChangeIndexes {
     let catalog = &state.catalog;
@@ -132,7 +132,7 @@ impl KeysBackupWriter {
             taken_at_ms: now_ms(),
             cluster_id: self.cluster.local_node.cluster_id.clone(),
             release: env!("CARGO_PKG_VERSION").to_owned(),
-            options: list_applicable_options(&state.options, self.cluster.local_node.has_database),
+            options: list_options_for_backup(&state.options, self.cluster.local_node.has_database),
             postgres,
             acl_mode: backup::acl_mode_name(self.consul.current_acl_mode()).to_owned(),
             nodes_use_password: state.trust.as_ref().is_some_and(|trust| trust.nodes_use_password),

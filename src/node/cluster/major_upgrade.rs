@@ -57,7 +57,10 @@ pub(crate) fn describe_upgrade(upgrade: &MajorUpgrade, state: &ReplicatedState) 
                 false => format!("{subject} is being rehearsed on {}", names.join(", ")),
             }
         }
-        UpgradePhase::Checked => format!("{subject} has ended"),
+        UpgradePhase::Checked if upgrade.findings.values().any(|findings| !findings.obstacles.is_empty()) => {
+            format!("{subject} has found obstacles")
+        }
+        UpgradePhase::Checked => format!("{subject} has ended, and its rehearsal has succeeded"),
         UpgradePhase::Converting => format!("{subject} pauses writes, and converts the database"),
         UpgradePhase::Aborted(why) => format!("{subject} was aborted: {why}"),
         UpgradePhase::Switching | UpgradePhase::Promoting if upgrade.is_rolled_back() => {
@@ -109,7 +112,11 @@ pub(crate) fn blocks_commits_after_loss(state: &ReplicatedState) -> bool {
     let data_nodes = state.members.values().filter(|member| member.capabilities().holds_data).count();
     let set = state.assignment.as_ref().and_then(|assignment| assignment.commit_sets.last());
     let awaited = set.map_or(1, |set| set.required_member_count().max(1));
-    state.options.durability == Durability::TwoNodes && data_nodes.saturating_sub(2) <= awaited
+    match state.options.durability {
+        Durability::TwoNodes => data_nodes.saturating_sub(2) <= awaited,
+        Durability::TwoZones => data_nodes <= 3 || set.is_none_or(|set| set.members.len() <= awaited),
+        Durability::BestEffort | Durability::OneNode => false,
+    }
 }
 
 /// Fails if `node` is held back. `consequence` is a clause that says what is therefore impossible.

@@ -54,6 +54,8 @@ pub(crate) struct OwnMembership {
     path: PathBuf,
     peers: PeerClient,
     reports: Mutex<MembershipReports>,
+    /// The reports as they were on disk at the start. Any task may change `reports` before the one that saves them runs.
+    loaded: MembershipReports,
 }
 
 impl OwnMembership {
@@ -68,7 +70,7 @@ impl OwnMembership {
         }
         let stored = stored.ok().filter(|reports| (reports.node, reports.epoch) == (me, epoch));
         let reports = stored.unwrap_or(MembershipReports { node: me, epoch, removed_by: None, is_clone: false });
-        Self { me, epoch, is_agent, path, peers, reports: Mutex::new(reports) }
+        Self { me, epoch, is_agent, path, peers, reports: Mutex::new(reports.clone()), loaded: reports }
     }
 
     /// Returns the member that vouches for this node's removal, if it was removed.
@@ -228,7 +230,7 @@ async fn ask_unreachable_members(cluster: &Cluster) {
 
 async fn persist_membership_changes(cluster: &Cluster) {
     let own = &cluster.membership;
-    let mut stored = own.reports.lock().clone();
+    let mut stored = own.loaded.clone();
     let mut rounds = cluster.signals.rounds.subscribe();
     loop {
         let state = cluster.store.state();

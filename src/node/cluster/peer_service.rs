@@ -14,7 +14,7 @@ use hasup_base::types::NodeId;
 use hasup_base::types::NodeName;
 use hasup_ha::capabilities::Capabilities;
 use hasup_ha::options;
-use hasup_ha::record::{ClusterOptions, EventKind, Member};
+use hasup_ha::record::{ClusterOptions, Durability, EventKind, Member};
 use hasup_ha::view::MembershipStatus;
 use hasup_net::peer::join::{JoinGrant, JoinRefusal, JoinRequest, OptionMismatch, Transport, probe_joiner_addresses};
 use hasup_net::peer::join::{PreviewResponse, TokenProof};
@@ -216,7 +216,9 @@ impl PeerRequestHandler {
         }
         // The options of a node that was already admitted are irrelevant.
         let is_known = state.members.values().any(|member| is_same_node(member));
-        let differing = differing_options(&state.options, &request.options)?;
+        let mut options = request.options.clone();
+        let has_zone = options.remove(JoinRequest::ZONE_KEY).is_some();
+        let differing = differing_options(&state.options, &options)?;
         if !differing.is_empty() && !is_known {
             return Err(JoinRefusal::OptionsDiffer { differing });
         }
@@ -226,6 +228,9 @@ impl PeerRequestHandler {
             return Err(JoinRefusal::BadRequest { because: format!("the cluster {kind}, unlike the joining node") });
         }
         if Capabilities::unmarked(request.kind).holds_data && has_database {
+            if state.options.durability == Durability::TwoZones && !has_zone && !is_known {
+                return Err(JoinRefusal::NeedsZone);
+            }
             self.extension.validate_join(request, state, is_known).await?;
         }
         Ok(())

@@ -203,6 +203,8 @@ pub(crate) fn require_enough_remaining_replicas(
     leaving: NodeId,
     undone: &str,
 ) -> Result<(), ApiError> {
+    super::zones::require_another_confirming_standby(cluster, state, leaving, undone)?;
+
     let data_nodes = data_nodes(state);
     let view = replica_view(state, &data_nodes);
     let name = member_name(leaving, state);

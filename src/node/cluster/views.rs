@@ -119,6 +119,7 @@ impl LeaderViewState {
             mutations: Mutations::of_this_process(),
             goals: (*state.goals.value).clone(),
             durability: state.options.durability,
+            zones: super::zones::zones_of(state),
             has_leadership_transfer_failed: has_failed_to_hand_over,
             resigned_for,
             quorum_regained_for: quorum.time_since_regained(now, timing.lease),

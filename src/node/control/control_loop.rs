@@ -32,6 +32,7 @@ use super::status_reuse::{ReusableStatus, StatusInputs, renew_deadlines};
 use super::step::replication_source;
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::major_upgrade::HELD_BACK_STATE_NAME;
+use crate::cluster::operations::latest_upgrade;
 use crate::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members, updating_candidate};
 use crate::cluster::{Cluster, SERVER_STATE_NAME, member_name, with_member_names};
 use crate::database::LocalDatabase;
@@ -295,7 +296,13 @@ impl ControlLoop {
         self.propagate_membership(&state);
         if let Some(record) = state.assignment.as_ref().filter(|_| self.cluster.local_node.has_database) {
             let heard = self.cluster.heartbeats.view().peers.remove(&record.value.node);
-            let is_heard = heard.is_some_and(|peer| peer.is_recently_reachable(boot_now()));
+            // A major upgrade stops the primary on purpose, and the node that it holds back stays stopped.
+            let is_stopped_for_upgrade = latest_upgrade(&state).ok().flatten().is_some_and(|upgrade| {
+                upgrade.is_converting(&record.value)
+                    || upgrade.switch().replaces(&record.value)
+                    || upgrade.held_back() == Some(self.cluster.local_node.me)
+            });
+            let is_heard = !is_stopped_for_upgrade && heard.is_some_and(|peer| peer.is_recently_reachable(boot_now()));
             if self.database.source.search_log_for_receiver_errors(record.value.node, is_heard) {
                 self.spawn_wal_removal_check(&record.value);
             }

@@ -122,7 +122,7 @@ pub(crate) fn rebuild_reason(data: DataState, parted: Option<ForkPoint>) -> Stri
             format!("this node's WAL, which ended at {own}, had diverged from the active node's at {fork}")
         }
         (DataState::Rebuilding { until: None }, None) => {
-            "an earlier rebuild was not finished, or this node had no copy for a restore, an upgrade or a roll-back"
+            "this node needed a new copy after a restore, a major upgrade, a roll-back or an interrupted rebuild"
                 .to_owned()
         }
         (DataState::Rebuilding { until: Some(_) } | DataState::Intact, None) => {
@@ -154,7 +154,7 @@ mod tests {
         );
         for (data, words) in [
             (DataState::Empty, "held no database yet"),
-            (DataState::Rebuilding { until: None }, "was not finished"),
+            (DataState::Rebuilding { until: None }, "an interrupted rebuild"),
             (DataState::Rebuilding { until: Some(Lsn(1)) }, "nothing in common"),
             (DataState::Intact, "lacks a part that the active node has removed"),
         ] {

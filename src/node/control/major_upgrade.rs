@@ -11,7 +11,7 @@ use std::time::Duration;
 use hasup_api::error::ApiError;
 use hasup_base::types::{Lsn, NodeId};
 use hasup_ha::operations::major_upgrade::{
-    ConvertedDatabase, Findings, MajorUpgrade, NodeProgress, SwitchAction, UpgradePhase,
+    ConvertedDatabase, Findings, MajorUpgrade, NodeProgress, SwitchAction, UpgradeOrder, UpgradePhase,
 };
 use hasup_ha::record::Durability;
 use hasup_ha::view::PostgresJob;
@@ -19,11 +19,11 @@ use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::guard::StopMode;
 use hasup_postgres::layout::{disk_usage_bytes, free_bytes};
-use hasup_postgres::{PgError, PostgresLayout, PostgresPrograms};
+use hasup_postgres::{PgError, PostgresLayout, PostgresPrograms, ProgramsError};
 use hasup_store::tables::ReplicatedState;
 use hasup_upgrade::{OwnerCode, Source, UpgradeError};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::step::StepError;
 use crate::backup::{BackupParts, major_upgrade as backup};
@@ -38,6 +38,10 @@ use crate::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
 
 /// The interval for polling local conditions while writes are paused.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The time that a standby has to replay the shutdown checkpoint, before blocking sessions are terminated.
+const REPLAY_PATIENCE: Duration = Duration::from_millis(200);
+/// The time for which a standby's queries may keep failing while it waits for that checkpoint.
+const QUERY_RETRY_TIME: Duration = Duration::from_secs(2);
 /// The delay before a read or a write of the record is retried.
 const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The delay before work is retried that follows the upgrade.
@@ -63,6 +67,10 @@ enum WorkError {
     Archive(ApiError),
     #[error("hasup was restarted there")]
     Restarted,
+    #[error("PostgreSQL {major} is not installed (looked in {looked}). Install the package {package}")]
+    NotInstalled { major: u32, looked: String, package: String },
+    #[error("the conversion would have paused writes for more than {0:?}")]
+    Overrun(Duration),
     #[error("no other node could copy its database, so all commits would wait for a standby. {0}")]
     NoStandby(String),
 }
@@ -97,6 +105,15 @@ impl Work {
             Self::Settle(upgrade.id.max(upgrade.switch().id))
         }
     }
+}
+
+/// Runs this node's conversion `work` with the timeout that `--max-pause` implies. The Raft leader enforces the same
+/// limit, but its timer restarts after an election.
+async fn within_pause<T>(
+    order: &UpgradeOrder,
+    work: impl Future<Output = Result<T, WorkError>>,
+) -> Result<T, WorkError> {
+    timeout(order.conversion_limit(), work).await.unwrap_or(Err(WorkError::Overrun(order.max_pause)))
 }
 
 /// Does this node's part in major upgrades.
@@ -214,7 +231,7 @@ impl UpgradeWorker {
         backup::check(&self.backup, order, findings).await;
 
         tracing::info!("rehearsing the upgrade to PostgreSQL {}", order.to);
-        let programs = self.find_programs(order.to).await?;
+        let programs = self.find_new_programs(order.to).await?;
         let owner_code = if order.trusts_owners { OwnerCode::Trust } else { OwnerCode::Refuse };
         let report = hasup_upgrade::check(postgres, &programs, upgrade.id, owner_code).await?;
         findings.obstacles.extend(report.obstacles);
@@ -222,6 +239,9 @@ impl UpgradeWorker {
         findings.conversion_time = report.conversion_time;
         if order.source == self.cluster.local_node.me {
             backup::prepare_source(&self.backup, order, findings).await;
+        } else if self.is_true("report whether its replay is paused", "pg_catalog.pg_is_wal_replay_paused()").await? {
+            let obstacle = "WAL replay is paused on this node. Run `SELECT pg_wal_replay_resume()` there";
+            findings.obstacles.push(obstacle.to_owned());
         }
 
         if order.is_check || order.source != self.cluster.local_node.me || !findings.obstacles.is_empty() {
@@ -246,7 +266,8 @@ impl UpgradeWorker {
         let archived = async {
             backup::archive_last_wal(&self.backup, &upgrade.order, checkpoint).await.map_err(WorkError::Archive)
         };
-        let ((), result) = tokio::join!(announced, async { tokio::try_join!(converted, archived) });
+        let work = within_pause(&upgrade.order, async { tokio::try_join!(converted, archived) });
+        let ((), result) = tokio::join!(announced, work);
 
         let (converted, ()) = result?;
         tracing::info!("the database is converted");
@@ -265,8 +286,12 @@ impl UpgradeWorker {
 
     /// Stops this standby at the source's shutdown checkpoint, and converts its database unless it is held back.
     async fn convert_standby(&self, upgrade: &MajorUpgrade) -> Result<(), WorkError> {
-        let postgres = &self.database.postgres;
         let checkpoint = self.wait_for(|upgrade| upgrade.checkpoint).await;
+        within_pause(&upgrade.order, self.convert_standby_at(upgrade, checkpoint)).await
+    }
+
+    async fn convert_standby_at(&self, upgrade: &MajorUpgrade, checkpoint: Lsn) -> Result<(), WorkError> {
+        let postgres = &self.database.postgres;
         self.stop_at(checkpoint, upgrade.order.max_pause).await?;
         if upgrade.way_back == Some(self.cluster.local_node.me) {
             return Ok(hasup_upgrade::verify_stopped_at(postgres, checkpoint).await?);
@@ -283,14 +308,7 @@ impl UpgradeWorker {
 
     /// Stops PostgreSQL cleanly once it has replayed `checkpoint`. The control loop does not start it again.
     async fn stop_at(&self, checkpoint: Lsn, limit: Duration) -> Result<(), WorkError> {
-        let sql = format!("select pg_catalog.pg_last_wal_replay_lsn() > '{checkpoint}'");
-        loop {
-            let rows = self.database.postgres.run_sql("report its replay position", &sql, SHORT_QUERY_TIMEOUT).await?;
-            if rows.first().and_then(|row| row.first()?.as_deref()) == Some("t") {
-                break;
-            }
-            sleep(POLL_INTERVAL * 5).await;
-        }
+        self.wait_for_replay(checkpoint).await?;
 
         // If the upgrade is aborted meanwhile, the job keeps the control loop from using the server.
         let _job = loop {
@@ -303,6 +321,37 @@ impl UpgradeWorker {
         stopped.await?;
         self.database.invalidate_observations();
         Ok(())
+    }
+
+    /// Waits until this standby has replayed `checkpoint`.
+    async fn wait_for_replay(&self, checkpoint: Lsn) -> Result<(), PgError> {
+        let condition = format!("pg_catalog.pg_last_wal_replay_lsn() > '{checkpoint}'");
+        let started_at = Instant::now();
+        let mut failing_since = None;
+        loop {
+            let polled = async {
+                let is_replayed = self.is_true("report its replay position", &condition).await?;
+                // The shutdown would end the sessions that block replay, and a pause of it, in any case.
+                if !is_replayed && started_at.elapsed() > REPLAY_PATIENCE {
+                    self.database.postgres.unblock_replay(SHORT_QUERY_TIMEOUT).await?;
+                }
+                Ok(is_replayed)
+            };
+            match polled.await {
+                Ok(true) => return Ok(()),
+                Ok(false) => failing_since = None,
+                // The control loop is ending the WAL receiver meanwhile, and cannot tell a new session from a new receiver.
+                Err(_) if failing_since.get_or_insert_with(Instant::now).elapsed() < QUERY_RETRY_TIME => {}
+                Err(error) => return Err(error),
+            }
+            sleep(POLL_INTERVAL * 5).await;
+        }
+    }
+
+    /// Returns whether the SQL `condition` holds on the local PostgreSQL.
+    async fn is_true(&self, what: &'static str, condition: &str) -> Result<bool, PgError> {
+        let rows = self.database.postgres.run_sql(what, &format!("select {condition}"), SHORT_QUERY_TIMEOUT).await?;
+        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
     }
 
     /// Sends `notice` to `node`, and returns its response.
@@ -369,12 +418,18 @@ impl UpgradeWorker {
 
         let mut reasons = Vec::new();
         let me = self.cluster.local_node.me;
-        for member in state.members.values().filter(|member| member.id != me && member.capabilities().confirms_commits)
-        {
+        let zones = crate::cluster::zones::zones_of(&state);
+        let may_confirm = |node| node != me && zones.may_confirm(state.options.durability, node, me);
+        for member in state.members.values().filter(|it| it.capabilities().confirms_commits && may_confirm(it.id)) {
             match self.ask(member.id, &notice).await {
                 Ok(_) => return Ok(()),
                 Err(error) => reasons.push(format!("{}: {error}", member.name)),
             }
+        }
+        if state.options.durability == Durability::TwoZones {
+            reasons.push(
+                "Only nodes in another zone count, unless you run `hasup options set durability=two_nodes`".into(),
+            );
         }
         Err(WorkError::NoStandby(reasons.join(". ")))
     }
@@ -430,6 +485,18 @@ impl UpgradeWorker {
             hasup_upgrade::clean_up(&layout)
         });
         Ok(cleaned.await.map_err(|error| StepError::Other(error.to_string()))??)
+    }
+
+    async fn find_new_programs(&self, major: u32) -> Result<PostgresPrograms, WorkError> {
+        let postgres = Arc::clone(&self.database.postgres);
+        match self.database.postgres.run_blocking(move |_| Ok(postgres.find_programs(major))).await? {
+            Ok(programs) => Ok(programs),
+            // The usual message says that the node cannot run its database.
+            Err(ProgramsError::Missing { looked, package, .. }) => {
+                Err(WorkError::NotInstalled { major, looked, package })
+            }
+            Err(other) => Err(PgError::from(other).into()),
+        }
     }
 
     async fn find_programs(&self, major: u32) -> Result<PostgresPrograms, StepError> {

@@ -7,6 +7,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::BootTime;
 use hasup_postgres::{PgError, Postgres, PostgresCondition, WriteProbeResult, observe};
+use tokio::sync::Notify;
 
 use super::PostgresObservation;
 use super::tracker::PostgresStateTracker;
@@ -78,11 +79,17 @@ impl PostgresLiveness {
 pub(crate) struct WriteProbe {
     postgres: Arc<Postgres>,
     tracker: Arc<PostgresStateTracker>,
+    wake: Notify,
 }
 
 impl WriteProbe {
     pub(super) fn new(postgres: Arc<Postgres>, tracker: Arc<PostgresStateTracker>) -> Self {
-        Self { postgres, tracker }
+        Self { postgres, tracker, wake: Notify::new() }
+    }
+
+    /// Triggers the next probe immediately. Its commit flushes all earlier WAL.
+    pub(super) fn probe_now(&self) {
+        self.wake.notify_one();
     }
 
     /// Periodically performs a durable write over a new connection, as a client would, on a primary that has accepted
@@ -91,7 +98,10 @@ impl WriteProbe {
     /// The write does not wait for standbys, whose absence is not this node's fault.
     pub(crate) async fn probe_writes(self: Arc<Self>) {
         loop {
-            sleep_at_least(WRITE_PROBE_INTERVAL).await;
+            tokio::select! {
+                () = sleep_at_least(WRITE_PROBE_INTERVAL) => {}
+                () = self.wake.notified() => {}
+            }
             if self.tracker.lock().health.written_at.is_none() {
                 continue;
             }

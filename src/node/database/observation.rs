@@ -18,6 +18,8 @@ use tokio::sync::{Notify, watch};
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between observations while PostgreSQL's state is stable. Relevant events wake the observer earlier.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The same interval under the option `max_read_lag`. It adds twice to the measured lag: on the primary and on a standby.
+const FREQUENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of polling PostgreSQL once.
 #[derive(Debug, Clone)]
@@ -51,13 +53,20 @@ pub(super) struct PostgresObserver {
     wake: Notify,
     /// Whether PostgreSQL is polled every few milliseconds, because its state is changing.
     is_fast_polling: AtomicBool,
+    /// Whether a stable PostgreSQL is polled at [`FREQUENT_POLL_INTERVAL`].
+    is_polled_frequently: AtomicBool,
 }
 
 impl Default for PostgresObserver {
     fn default() -> Self {
         let nothing = PostgresObservation { started_at: BootTime(0), process: None, facts: PostgresCondition::Stopped };
         let (latest, _) = watch::channel(Arc::new(nothing));
-        Self { latest, wake: Notify::new(), is_fast_polling: AtomicBool::new(true) }
+        Self {
+            latest,
+            wake: Notify::new(),
+            is_fast_polling: AtomicBool::new(true),
+            is_polled_frequently: AtomicBool::new(false),
+        }
     }
 }
 
@@ -80,6 +89,10 @@ impl PostgresObserver {
         }
     }
 
+    pub(super) fn set_frequent_polling(&self, is_frequent: bool) {
+        self.is_polled_frequently.store(is_frequent, Ordering::Relaxed);
+    }
+
     /// Triggers the next observation immediately.
     pub(super) fn wake(&self) {
         self.wake.notify_one();
@@ -92,10 +105,12 @@ impl PostgresObserver {
 
     /// Waits until the next observation is due.
     pub(super) async fn wait_until_next_poll(&self, is_hot: bool) {
+        let is_frequent = self.is_polled_frequently.load(Ordering::Relaxed);
+        let interval = if is_frequent { FREQUENT_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
         tokio::select! {
             () = self.wait_for_wakeup() => {}
             () = tokio::time::sleep(FAST_POLL_INTERVAL), if is_hot => {}
-            () = sleep_at_least(IDLE_POLL_INTERVAL), if !is_hot => {}
+            () = sleep_at_least(interval), if !is_hot => {}
         }
     }
 

@@ -1,21 +1,22 @@
 //! Reading PostgreSQL's server log: why the server exited, the errors of its WAL receiver, and events that no query
 //! reveals.
 //!
-//! Clients can [add any lines](hasup_postgres::server_log) to the log. Before hasup acts on a line, it therefore checks
-//! the claim elsewhere, or requires that no other line contradicts it ([`ServerLog::has_exited_only_for`]).
+//! Lines that clients have forged are removed if the [`LinePrefix`] allows it, and otherwise a note says so. Before hasup
+//! acts on a line, it checks the claim elsewhere, or requires that no other line contradicts it
+//! ([`ServerLog::has_exited_only_for`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
-use hasup_postgres::Postgres;
 use hasup_postgres::pages::SuspectPage;
-use hasup_postgres::server_log::{MAX_SUSPECT_PAGES, ServerLogReader, WalStreamRefusal, server_message};
+use hasup_postgres::server_log::{LinePrefix, MAX_SUSPECT_PAGES, ServerLogReader, WalStreamRefusal, server_message};
+use hasup_postgres::{Postgres, PostgresLayout};
 use parking_lot::Mutex;
 
 /// The maximum number of bytes read from the end of the server log.
@@ -41,6 +42,10 @@ pub(crate) struct ServerLog {
     suspect_pages: Mutex<BTreeSet<SuspectPage>>,
     /// The time in Unix microseconds at which the latest line about a torn map was read, by the OID of its database.
     torn_maps: Mutex<BTreeMap<u32, u64>>,
+    /// The time in Unix microseconds at which the latest line about any other invalid page was read.
+    invalid_page_at: AtomicU64,
+    /// Whether failed logins may be able to forge lines that are not recognized.
+    is_forgeable: AtomicBool,
 }
 
 impl ServerLog {
@@ -51,6 +56,8 @@ impl ServerLog {
             refused_receivers: Mutex::default(),
             suspect_pages: Mutex::default(),
             torn_maps: Mutex::default(),
+            invalid_page_at: AtomicU64::new(0),
+            is_forgeable: AtomicBool::new(false),
         }
     }
 
@@ -61,12 +68,13 @@ impl ServerLog {
 
     /// Returns the tail of the server log, starting no earlier than byte offset `from`.
     pub(super) fn tail(&self, from: u64) -> String {
-        read_log_tail(&self.postgres.layout().log_file(), from, TAIL_BYTES)
+        read_own_lines(self.postgres.layout(), from, TAIL_BYTES)
     }
 
     /// Returns why the server exited whose log starts at the byte offset `from`. The text is fit only for display.
     pub(super) fn exit_reason(&self, from: u64) -> Option<String> {
-        find_exit_reason(&self.tail(from))
+        let is_cut = self.size().saturating_sub(from) >= TAIL_BYTES;
+        find_exit_reason(&self.tail(from), is_cut)
     }
 
     /// Returns whether the server whose log starts at the byte offset `from` has exited with an error that `is_cause`
@@ -80,15 +88,15 @@ impl ServerLog {
             return false;
         }
 
-        let log = read_log_tail(&self.postgres.layout().log_file(), from, RUN_BYTES_MAX);
+        let log = read_own_lines(self.postgres.layout(), from, RUN_BYTES_MAX);
         let mut causes = log.lines().filter_map(possible_exit_cause).peekable();
         causes.peek().is_some() && causes.all(is_cause)
     }
 
     /// Returns the last [`LONG_TAIL_BYTES`] of the server log.
     pub(super) async fn long_tail(&self) -> String {
-        let path = self.postgres.layout().log_file();
-        tokio::task::spawn_blocking(move || read_log_tail(&path, 0, LONG_TAIL_BYTES)).await.unwrap_or_default()
+        let layout = self.postgres.layout().clone();
+        tokio::task::spawn_blocking(move || read_own_lines(&layout, 0, LONG_TAIL_BYTES)).await.unwrap_or_default()
     }
 
     /// Returns the WAL receivers that PostgreSQL has refused, by slot name, after forgetting the slots for which
@@ -105,18 +113,36 @@ impl ServerLog {
     }
 
     /// Returns whether the server log has named a torn free space map or visibility map in the database with the OID
-    /// `database` since `at_micros`, in Unix microseconds.
-    pub(super) fn has_torn_map_since(&self, database: u32, at_micros: u64) -> bool {
+    /// `database` since `at_micros`, in Unix microseconds, and no other invalid page. A client may be able to add the
+    /// former line, but cannot remove the latter.
+    pub(super) fn has_only_torn_maps_since(&self, database: u32, at_micros: u64) -> bool {
         self.torn_maps.lock().get(&database).is_some_and(|read_at| *read_at >= at_micros)
+            && self.invalid_page_at.load(Ordering::Relaxed) < at_micros
     }
 
-    fn add_torn_maps(&self, databases: BTreeSet<u32>) {
+    fn add_invalid_pages(&self, databases_with_torn_maps: BTreeSet<u32>, has_other_page: bool) {
         let now = u64::try_from(wall_now().as_micros()).unwrap_or(u64::MAX);
+        if has_other_page {
+            self.invalid_page_at.store(now, Ordering::Relaxed);
+        }
+
         let mut known = self.torn_maps.lock();
         if known.len() >= MAX_TORN_MAPS {
             known.clear();
         }
-        known.extend(databases.into_iter().take(MAX_TORN_MAPS).map(|database| (database, now)));
+        known.extend(databases_with_torn_maps.into_iter().take(MAX_TORN_MAPS).map(|database| (database, now)));
+    }
+
+    /// Returns a note if failed logins can falsify what this node, `me`, knows only from the server log.
+    pub(crate) fn forgeable_prefix_note(&self, me: &str) -> Option<String> {
+        self.is_forgeable.load(Ordering::Relaxed).then(|| {
+            format!(
+                "{me}: a failed login can add lines to PostgreSQL's log, as log_line_prefix allows that or cannot be \
+                 read. The errors that hasup quotes from the log, the count of cancelled waits and warnings about \
+                 refused slots are therefore unverified. See \"PostgreSQL's log\" in `hasup manual monitoring` for a \
+                 safe prefix"
+            )
+        })
     }
 
     fn add_suspect_pages(&self, pages: BTreeSet<SuspectPage>) {
@@ -133,7 +159,7 @@ impl ServerLog {
     /// Follows the server log for cancelled synchronous commits and refused WAL receivers, which no query reveals. Also
     /// rotates that log and the guard's log in `data_dir`. Runs until the node stops.
     pub(crate) async fn follow_server_log(self: Arc<Self>, data_dir: PathBuf) {
-        let mut log = ServerLogReader::at_end(self.postgres.layout().log_file());
+        let mut log = ServerLogReader::at_end(self.postgres.layout());
         loop {
             // Use a blocking thread, as the disk may be slow.
             let guard_log = data_dir.join("guard.log");
@@ -145,7 +171,8 @@ impl ServerLog {
             log = back;
             self.refused_receivers.lock().extend(log.take_refused());
             self.add_suspect_pages(log.take_suspect_pages());
-            self.add_torn_maps(log.take_torn_maps());
+            self.add_invalid_pages(log.take_torn_maps(), log.take_has_invalid_page());
+            self.is_forgeable.store(log.is_forgeable(), Ordering::Relaxed);
             match count {
                 Ok(count) => drop(self.cancelled_waits.fetch_add(count, Ordering::Relaxed)),
                 Err(error) => tracing::debug!(%error, "could not read or rotate PostgreSQL's log, retrying"),
@@ -199,8 +226,8 @@ const CHILD_FAILURE_MESSAGES: [&str; 2] =
 const NOT_READY_ERROR_PREFIX: &str = "the database system is ";
 
 /// Returns why a server exited, from its log since its start. The messages are in English, as hasup's databases log in
-/// the C locale.
-fn find_exit_reason(text: &str) -> Option<String> {
+/// the C locale. `is_cut` says that the start of that log is missing.
+fn find_exit_reason(text: &str, is_cut: bool) -> Option<String> {
     let lines: Vec<&str> = text.lines().collect();
     let is_said = |line: &&str, words: &dyn Fn(&str) -> bool| server_message(line, "LOG:  ").is_some_and(words);
     if lines
@@ -213,11 +240,15 @@ fn find_exit_reason(text: &str) -> Option<String> {
         lines.iter().rposition(|line| is_said(line, &|said| CHILD_FAILURE_MESSAGES.contains(&said)))
     else {
         // The errors of a server that has accepted connections may be its clients'.
-        let has_served = text.len() as u64 >= TAIL_BYTES || text.contains("database system is ready to accept");
-        let at = lines
-            .iter()
-            .rposition(|line| fatal_message_in(line).is_some_and(|said| !said.starts_with(NOT_READY_ERROR_PREFIX)));
-        return at.filter(|_| !has_served).map(|at| error_with_details(&lines, at));
+        let has_served = is_cut || text.contains("database system is ready to accept");
+        // During startup, only the postmaster's own errors count, as a refused client's backend logs FATAL too.
+        let start = lines.iter().rfind(|line| is_said(line, &|said| said.starts_with("starting PostgreSQL")));
+        let postmaster = start.and_then(|line| pid_of_log_line(line));
+        let is_cause = |line: &&str| {
+            fatal_message_in(line).is_some_and(|said| !said.starts_with(NOT_READY_ERROR_PREFIX))
+                && postmaster.is_none_or(|pid| pid_of_log_line(line) == Some(pid))
+        };
+        return lines.iter().rposition(is_cause).filter(|_| !has_served).map(|at| error_with_details(&lines, at));
     };
     let lines = &lines[..taken_along];
     let how =
@@ -234,17 +265,19 @@ fn find_exit_reason(text: &str) -> Option<String> {
 /// Returns the FATAL or PANIC message in `line`. Text after another label, or on a line that starts with a tab, comes
 /// from clients and is ignored.
 fn fatal_message_in(line: &str) -> Option<&str> {
-    let said = |label: &str| {
-        let (before, said) = line.split_once(label)?;
-        (!before.starts_with('\t') && !before.contains(":  ")).then_some(said)
-    };
-    said("FATAL:  ").or_else(|| said("PANIC:  "))
+    server_message(line, "FATAL:  ").or_else(|| server_message(line, "PANIC:  "))
 }
 
 /// Returns the PID of the process that wrote `line`.
 fn pid_of_log_line(line: &str) -> Option<&str> {
     let (id, _) = line.split_once('[')?.1.split_once(']')?;
     Some(id).filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// Returns the tail of the server log as [`read_log_tail`] does, without the lines that are known to be forged.
+fn read_own_lines(layout: &PostgresLayout, from: u64, max_bytes: u64) -> String {
+    let text = read_log_tail(&layout.log_file(), from, max_bytes);
+    LinePrefix::configured(layout).unwrap_or_default().remove_forged_lines(text)
 }
 
 /// Returns up to the last `max_bytes` of the server log at `path`, starting no earlier than byte offset `from`. Empty if
@@ -267,7 +300,7 @@ fn read_log_tail(path: &Path, from: u64, max_bytes: u64) -> String {
 /// Returns the error on line `at`, joined with the `DETAIL` and `HINT` that follow it.
 fn error_with_details(lines: &[&str], at: usize) -> String {
     let of = |label: &str| {
-        let said = |line: &&str| line.split_once(label).map(|(_, said)| said.trim().trim_end_matches('.').to_owned());
+        let said = |line: &&str| server_message(line, label).map(|said| said.trim().trim_end_matches('.').to_owned());
         lines[at..].iter().take(3).find_map(said)
     };
     let error = fatal_message_in(lines[at]).unwrap_or_default().trim().trim_end_matches('.').to_owned();
@@ -345,7 +378,7 @@ pub(super) mod tests {
     pub(in crate::database) const REMOVED_WAL_LINE: &str = "2026-01-01 [7] FATAL:  could not receive data from WAL stream: ERROR:  requested WAL segment \
                         000000020000000000000003 has already been removed";
 
-    /// Common values of `log_line_prefix`: hasup's, pgBadger's, that of Amazon RDS, and one without the PID. Each is the
+    /// Common values of `log_line_prefix`: Debian's, pgBadger's, that of Amazon RDS, and one without the PID. Each is the
     /// prefix of the server's own processes, and that of a session.
     pub(in crate::database) const PREFIXES: [(&str, &str); 4] = [
         ("2027-01-08 13:48:39.000 UTC [7] ", "2027-01-08 13:48:39.000 UTC [9] %u@%d "),
@@ -372,18 +405,18 @@ pub(super) mod tests {
                    \"/d\" has invalid permissions\n2026-11-22 [2] DETAIL:  Permissions should be u=rwx (0700) or u=rwx,g=rx (0750).\n";
         let said =
             "data directory \"/d\" has invalid permissions. Permissions should be u=rwx (0700) or u=rwx,g=rx (0750)";
-        assert_eq!(find_exit_reason(log).as_deref(), Some(said));
-        assert_eq!(find_exit_reason("2026-11-22 [2] LOG:  starting\n"), None);
+        assert_eq!(find_exit_reason(log, false).as_deref(), Some(said));
+        assert_eq!(find_exit_reason("2026-11-22 [2] LOG:  starting\n", false), None);
         let log = "2026-11-22 [3] LOG:  unrecognized configuration parameter \"x\" in file \"/c\" line 1\n2026-11-22 [3] FATAL:  \
                    configuration file \"/c\" contains errors\n";
         assert!(
-            find_exit_reason(log).unwrap().starts_with("unrecognized configuration parameter \"x\""),
+            find_exit_reason(log, false).unwrap().starts_with("unrecognized configuration parameter \"x\""),
             "the setting is named"
         );
         for by_client in
             ["2026-11-22 [3] STATEMENT:  select 'FATAL:  x'", "\tFATAL:  x", "2026-11-22 [3] DETAIL:  FATAL:  x"]
         {
-            assert_eq!(find_exit_reason(by_client), None, "{by_client}");
+            assert_eq!(find_exit_reason(by_client, false), None, "{by_client}");
         }
     }
 
@@ -406,11 +439,22 @@ x [9] LOG:  database system is shut down
     #[test]
     fn exit_reason_is_the_error_of_the_process_that_failed() {
         let said = "directory \"/mnt/fast\" does not exist. Create this directory for the tablespace before restarting the server";
-        assert_eq!(find_exit_reason(MISSING_TABLESPACE_LOG).as_deref(), Some(said));
+        assert_eq!(find_exit_reason(MISSING_TABLESPACE_LOG, false).as_deref(), Some(said));
         let (served, _) = MISSING_TABLESPACE_LOG.split_once("x [9] LOG:  startup").unwrap();
-        assert_eq!(find_exit_reason(served), None, "a server that was killed, and clients' errors before that");
+        assert_eq!(find_exit_reason(served, false), None, "a server that was killed, and clients' errors before that");
         let stopped = format!("x [9] LOG:  received fast shutdown request\n{MISSING_TABLESPACE_LOG}");
-        assert_eq!(find_exit_reason(&stopped), None, "it was told to end");
+        assert_eq!(find_exit_reason(&stopped, false), None, "it was told to end");
+    }
+
+    #[test]
+    fn refusal_of_a_client_is_not_the_reason_for_a_silent_exit() {
+        let start = "x [9] LOG:  starting PostgreSQL 15.18\n";
+        let refusal = "x [31] FATAL:  invalid value for parameter \"replication\": \"the disk has failed\"\n";
+        assert_eq!(find_exit_reason(&format!("{start}{refusal}"), false), None);
+
+        let own = "x [9] FATAL:  could not create any TCP/IP sockets\n";
+        let reason = find_exit_reason(&format!("{start}{own}{refusal}"), false);
+        assert_eq!(reason.as_deref(), Some("could not create any TCP/IP sockets"));
     }
 
     #[test]
@@ -432,8 +476,8 @@ x [9] LOG:  database system is shut down
             "x [1] LOG:  {said}\nx [1] DETAIL:  Failed process was running: select 1\nx [1] LOG:  terminating any other active server \
              processes\n"
         );
-        assert_eq!(find_exit_reason(&log).unwrap(), format!("{said}, as the kernel does where memory runs out"));
-        assert_eq!(find_exit_reason(&format!("x [2] STATEMENT:  select 'LOG:  {said}'\n")), None);
+        assert_eq!(find_exit_reason(&log, false).unwrap(), format!("{said}, as the kernel does where memory runs out"));
+        assert_eq!(find_exit_reason(&format!("x [2] STATEMENT:  select 'LOG:  {said}'\n"), false), None);
     }
 
     #[test]
@@ -471,6 +515,19 @@ x [9] LOG:  database system is shut down
             format!("\t{REMOVED_WAL_LINE}"),
         ];
         assert_eq!(others.iter().find(|line| is_removed_wal_error(line)), None);
+    }
+
+    #[tokio::test]
+    async fn torn_map_explains_a_failure_only_if_no_other_page_is_invalid() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = &super::super::tests::test_database(folder.path()).server_log;
+        let failed_at = 1;
+
+        log.add_invalid_pages([5].into(), false);
+        assert!(log.has_only_torn_maps_since(5, failed_at) && !log.has_only_torn_maps_since(6, failed_at));
+
+        log.add_invalid_pages([5].into(), true);
+        assert!(!log.has_only_torn_maps_since(5, failed_at));
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod pause;
 pub(crate) mod peer;
 mod provision;
 mod read_only;
+mod read_route;
 pub(crate) mod records;
 pub(crate) mod requests;
 mod rules;

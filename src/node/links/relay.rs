@@ -11,7 +11,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use hasup_base::config::{Address, Host, LocalPortsConfig};
 use hasup_base::role::RoleSince;
 use hasup_base::sys::clock::boot_now;
-use hasup_base::types::{Generation, Lsn, NodeId};
+use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
 use hasup_ha::guards::read_obstacle;
 use hasup_ha::heartbeat;
 use hasup_ha::readiness::Readiness;
@@ -28,7 +28,9 @@ use tokio::time::{Instant, timeout};
 
 use super::planned_outage::{WaitExtension, planned_outage};
 use super::pool::records::PoolSettings;
+use super::read_limit::ReadLimiter;
 use crate::cluster::Cluster;
+use crate::cluster::zones::zones_of;
 use crate::database::LocalDatabase;
 use crate::database::tls;
 
@@ -40,6 +42,8 @@ const MAX_WAL_END_REPORT_AGE: Duration = Duration::from_secs(10);
 /// The maximum interval between updates of the relay's routes. Polling is needed because reports expire without an
 /// event.
 const ROUTE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The same interval under the option `max_read_lag`, whose deadlines advance all the time.
+const LIMITED_ROUTE_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that a newly started daemon looks for the active node before telling the relay that there is none. A relay
 /// from before the restart may still know one.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -47,6 +51,27 @@ const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const RELAY_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// PgBouncer's default port.
 pub(super) const PGBOUNCER_PORT: u16 = 6432;
+
+/// The servers over which the relay spreads reads.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReadRoute {
+    pub(crate) servers: Vec<SocketAddr>,
+    /// How often `servers` has changed since the daemon started.
+    pub(crate) changes: u64,
+}
+
+/// The servers to which the relay can forward.
+struct Routes {
+    active: Option<UpstreamServer>,
+    /// The standbys that can serve reads, apart from `max_read_lag`.
+    standbys: BTreeMap<NodeId, UpstreamServer>,
+    /// The generation of the latest primary.
+    promoted: RoleSince,
+    /// The servers of unreachable nodes.
+    silent: Vec<SocketAddr>,
+    /// The addresses of all servers.
+    addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
+}
 
 /// This node's local ports for PostgreSQL, and the link to the relay process that serves them.
 pub(crate) struct LocalRelayPorts {
@@ -59,6 +84,9 @@ pub(crate) struct LocalRelayPorts {
     orders: watch::Sender<Arc<RelayInstructions>>,
     report: watch::Receiver<Result<RelayReport, String>>,
     wait_extension: Mutex<WaitExtension>,
+    read_route: Mutex<ReadRoute>,
+    read_limiter: Mutex<ReadLimiter>,
+    wal_end: Mutex<ActiveWalEnd>,
 }
 
 impl LocalRelayPorts {
@@ -93,6 +121,9 @@ impl LocalRelayPorts {
                 orders,
                 report,
                 wait_extension: Mutex::default(),
+                read_route: Mutex::default(),
+                read_limiter: Mutex::default(),
+                wal_end: Mutex::default(),
             },
             keeping,
         )
@@ -148,11 +179,22 @@ impl LocalRelayPorts {
         })
     }
 
-    /// Returns the addresses of the servers over which the relay spreads reads.
-    pub(crate) fn servers_for_reads(&self) -> Vec<SocketAddr> {
-        let orders = self.orders.borrow();
+    pub(crate) fn read_route(&self) -> ReadRoute {
+        self.read_route.lock().clone()
+    }
+
+    /// Derives the route for reads from the latest instructions to the relay.
+    fn update_read_route(&self) {
+        let orders = Arc::clone(&self.orders.borrow());
         let servers = if orders.standbys.is_empty() { orders.active.as_slice() } else { orders.standbys.as_slice() };
-        servers.iter().flat_map(|server| server.addresses.clone()).collect()
+        let has_near = servers.iter().any(|server| server.is_near);
+        let preferred = servers.iter().filter(|server| server.is_near == has_near);
+        let servers: Vec<SocketAddr> = preferred.flat_map(|server| server.addresses.clone()).collect();
+
+        let mut route = self.read_route.lock();
+        if route.servers != servers {
+            *route = ReadRoute { servers, changes: route.changes + 1 };
+        }
     }
 
     /// Returns whether the relay listens on one of the [`loopback_addresses`](Self::loopback_addresses).
@@ -229,8 +271,8 @@ impl LocalRelayPorts {
         }
     }
 
-    /// Returns a status note for each local PostgreSQL port that is not open, and one if the relay has refused clients
-    /// at its connection limit.
+    /// Returns a status note for each local PostgreSQL port that is not open, for each standby that `max_read_lag`
+    /// excludes, and if the relay has refused clients at its connection limit.
     pub(crate) fn status_notes(&self, node: &str) -> Vec<String> {
         let mut notes: Vec<String> = Vec::new();
         for (port, other) in self.config.conflicts.iter().filter(|_| !self.config.listen.is_empty()) {
@@ -240,6 +282,7 @@ impl LocalRelayPorts {
                  another port, or `local.listen = \"off\"` to do without"
             ));
         }
+        notes.extend(self.read_limiter.lock().notes(node, &self.cluster.store.state()));
         match &*self.report.borrow() {
             Err(why) => notes.push(format!(
                 "{node} has no local ports for the cluster's PostgreSQL: {why}. It tries again by itself"
@@ -277,20 +320,25 @@ impl LocalRelayPorts {
                     relay_listen_ports(&self.config, self.has_ipv6, hasup_pool::program::may_start_elsewhere(has_pool));
                 checked_at = Some(Instant::now());
             }
-            let (active, standbys, promoted, silent) = self.relay_routes(began.elapsed());
+            let Routes { active, mut standbys, promoted, silent, addresses } = self.relay_routes(began.elapsed());
+            let max_lag = self.cluster.store.state().options.max_read_lag;
+            let freshness = self.cluster.heartbeats.freshness();
+            let read_limit = self.read_limiter.lock().apply(max_lag, &freshness, &addresses, &mut standbys);
+
             let tunnels = self.tunnels();
             let wait_extension = self.wait_extension();
-            self.orders.send_if_modified(|orders| {
+            let has_changed = self.orders.send_if_modified(|orders| {
                 let is_known = active.is_some() || !orders.ports.is_empty() || began.elapsed() > STARTUP_GRACE_PERIOD;
                 let ports = ports.clone();
                 let new = RelayInstructions {
                     ports,
                     active,
-                    standbys,
+                    standbys: standbys.into_values().collect(),
                     promoted,
                     silent,
                     tunnels,
                     wait_extension,
+                    read_limit,
                     ..RelayInstructions::clone(orders)
                 };
                 let is_new = is_known && !orders.ends && **orders != new;
@@ -299,6 +347,9 @@ impl LocalRelayPorts {
                 }
                 is_new
             });
+            if has_changed {
+                self.update_read_route();
+            }
             let news = async {
                 // A step may block the control loop, so also react to heartbeats and the store directly.
                 tokio::select! {
@@ -307,18 +358,15 @@ impl LocalRelayPorts {
                     () = heard.notified() => true,
                 }
             };
-            if let Ok(false) = timeout(ROUTE_UPDATE_INTERVAL, news).await {
+            let interval = if max_lag.is_some() { LIMITED_ROUTE_UPDATE_INTERVAL } else { ROUTE_UPDATE_INTERVAL };
+            if let Ok(false) = timeout(interval, news).await {
                 return;
             }
         }
     }
 
-    /// Returns the relay's routes: the active server, the standbys for reads, the generation of the latest primary, and
-    /// the servers of unreachable nodes. `listened` is how long this daemon has been receiving heartbeats.
-    fn relay_routes(
-        &self,
-        listened: Duration,
-    ) -> (Option<UpstreamServer>, Vec<UpstreamServer>, RoleSince, Vec<SocketAddr>) {
+    /// Returns the relay's routes. `listened` is how long this daemon has been receiving heartbeats.
+    fn relay_routes(&self, listened: Duration) -> Routes {
         let (state, now) = (self.cluster.store.state(), boot_now());
         let plan = Arc::clone(&self.cluster.role.plan.borrow());
         let mut words: BTreeMap<NodeId, AgedReport> = self
@@ -348,10 +396,13 @@ impl LocalRelayPorts {
                 )
             })
             .collect();
+        let zones = zones_of(&state);
+        let own_zone = zones.of(self.cluster.local_node.me);
         let server = |node: &NodeId, promoted| UpstreamServer {
             addresses: places.get(node).cloned().unwrap_or_default(),
             promoted,
             is_here: *node == self.cluster.local_node.me,
+            is_near: own_zone.is_some() && zones.of(*node) == own_zone,
         };
         // During minority writes, local programs are routed to this partitioned node.
         let is_alone =
@@ -363,19 +414,21 @@ impl LocalRelayPorts {
             let position = words.get(node).and_then(|word| word.report.data?.position);
             position.zip(record).is_some_and(|(position, record)| position.timeline == record.timeline)
         };
+        let wal_end = record.and_then(|record| self.wal_end.lock().update(words.get(&record.node), lease, now));
         let standbys = places.keys().filter(|node| !is_upgrading || is_on_timeline(node)).filter(|node| {
             let is_shown = **node != self.cluster.local_node.me || self.is_replay_caught_up();
-            is_shown && record.is_some_and(|record| should_get_reads(**node, record, &words, lease))
+            is_shown && record.is_some_and(|record| should_get_reads(**node, record, &words, wal_end, lease))
         });
         let is_silent =
             |node: &NodeId| words.get(node).map_or(listened, |word| word.age) > lease + Duration::from_secs(1);
         let silent = places.iter().filter(|(node, _)| is_silent(node)).flat_map(|(_, sockets)| sockets.clone());
-        (
-            active.map(|record| server(&record.node, record.promoted.into())),
-            standbys.map(|node| server(node, RoleSince::default())).collect(),
-            record.map(|record| record.promoted.into()).unwrap_or_default(),
-            silent.collect(),
-        )
+        Routes {
+            active: active.map(|record| server(&record.node, record.promoted.into())),
+            standbys: standbys.map(|node| (*node, server(node, RoleSince::default()))).collect(),
+            promoted: record.map(|record| record.promoted.into()).unwrap_or_default(),
+            silent: silent.collect(),
+            addresses: places,
+        }
     }
 
     /// Returns whether the virtual IP addresses for reads belong on this node. They belong on the nearly caught-up
@@ -390,8 +443,8 @@ impl LocalRelayPorts {
             };
             return find(NodeState::Standby).or_else(|| find(NodeState::Active)) == Some(self.cluster.local_node.me);
         }
-        let (active, standbys, ..) = self.relay_routes(Duration::ZERO);
-        standbys.first().or(active.as_ref()).is_some_and(|server| server.is_here)
+        let Routes { active, standbys, .. } = self.relay_routes(Duration::ZERO);
+        standbys.values().next().or(active.as_ref()).is_some_and(|server| server.is_here)
     }
 
     /// Returns whether this node's standby has replayed nearly all the WAL that it has received.
@@ -449,22 +502,40 @@ fn is_accepting_writes(record: &Assignment, words: &BTreeMap<NodeId, AgedReport>
     })
 }
 
-/// Returns whether `node` is a standby that has replayed nearly all of the active node's WAL, and can answer queries.
-fn should_get_reads(node: NodeId, record: &Assignment, words: &BTreeMap<NodeId, AgedReport>, lease: Duration) -> bool {
-    let end_within = |node: NodeId, limit: Duration| {
-        let word = words.get(&node).filter(|word| word.age <= limit)?;
-        let data = word.report.data?;
-        let end = data.position?.lsn.0;
-        // Readers see what is replayed. A node that reports no replay position runs an earlier release.
-        Some((word.report.state, end, data.replayed.map_or(end, |replayed| replayed.0)))
-    };
-    let Some((NodeState::Standby, _, shown)) = end_within(node, lease) else { return false };
+/// The last end of WAL that an active node has reported, and the time of that report.
+///
+/// After a step has changed its PostgreSQL, a node reports no position until it has observed the server again. Without
+/// this value, the standbys' lag would be unknown then, and reads would go to the primary as it stops for a switchover.
+#[derive(Debug, Default)]
+struct ActiveWalEnd(Option<(Lsn, BootTime)>);
+
+impl ActiveWalEnd {
+    /// Records the active node's `report`, and returns the end of WAL unless that is too old.
+    fn update(&mut self, report: Option<&AgedReport>, lease: Duration, now: BootTime) -> Option<Lsn> {
+        let reported = report.and_then(|aged| Some((aged.report.data?.position?.lsn, now.before(aged.age))));
+        self.0 = reported.or(self.0);
+        self.0.filter(|(_, at)| now.since(*at) <= lease + MAX_WAL_END_REPORT_AGE).map(|(end, _)| end)
+    }
+}
+
+/// Returns whether `node` is a standby that has replayed the WAL nearly up to `wal_end`, and can answer queries.
+fn should_get_reads(
+    node: NodeId,
+    record: &Assignment,
+    words: &BTreeMap<NodeId, AgedReport>,
+    wal_end: Option<Lsn>,
+    lease: Duration,
+) -> bool {
+    let Some(AgedReport { report, .. }) = words.get(&node).filter(|word| word.age <= lease) else { return false };
+    // A former primary reports its end of WAL while it restarts, but a replay position only once it answers queries.
+    let Some((replayed, wal_end)) = report.data.and_then(|data| data.replayed).zip(wal_end) else { return false };
+
     let readiness = |node: NodeId| words.get(&node).map(|it| Readiness::of_report(&it.report)).unwrap_or_default();
     node != record.node
+        && report.state == NodeState::Standby
+        && !report.rejects_clients()
         && read_obstacle(&readiness(node), &readiness(record.node)).is_none()
-        && words.get(&node).is_some_and(|word| !word.report.rejects_clients())
-        && end_within(record.node, lease + MAX_WAL_END_REPORT_AGE)
-            .is_some_and(|(_, end, _)| end.saturating_sub(shown) <= MAX_READ_LAG_BYTES)
+        && wal_end.0.saturating_sub(replayed.0) <= MAX_READ_LAG_BYTES
 }
 
 #[cfg(test)]
@@ -478,8 +549,8 @@ mod tests {
 
     fn aged_report(state: NodeState, lsn: u64, age_ms: u64) -> AgedReport {
         let position = Some(WalPosition { timeline: Timeline(1), lsn: Lsn(lsn) });
-        let data =
-            DataReport { incarnation: DataIncarnation(1), is_intact: true, position, stated: None, replayed: None };
+        let replayed = (state == NodeState::Standby).then_some(Lsn(lsn));
+        let data = DataReport { incarnation: DataIncarnation(1), is_intact: true, position, stated: None, replayed };
         let report = heartbeat::NodeReport { state, data: Some(data), ..heartbeat::NodeReport::default() };
         AgedReport { report, age: Duration::from_millis(age_ms) }
     }
@@ -507,7 +578,8 @@ mod tests {
         assert!(!active(aged_report(NodeState::Promoting, end, 0)));
 
         let near = |first, second| {
-            should_get_reads(NodeId(2), &record, &[(NodeId(1), first), (NodeId(2), second)].into(), lease)
+            let wal_end = ActiveWalEnd::default().update(Some(&first), lease, BootTime::from_millis(60_000));
+            should_get_reads(NodeId(2), &record, &[(NodeId(1), first), (NodeId(2), second)].into(), wal_end, lease)
         };
         let standby = |lsn| aged_report(NodeState::Standby, lsn, 0);
         assert!(near(aged_report(NodeState::Active, end, 0), standby(100)));
@@ -519,15 +591,33 @@ mod tests {
             !near(aged_report(NodeState::Active, end, 0), late),
             "the standby has received all WAL but replayed little"
         );
+        let mut restarting = standby(end);
+        restarting.report.data.as_mut().unwrap().replayed = None;
+        assert!(!near(aged_report(NodeState::Active, end, 0), restarting), "the former primary accepts no logins yet");
         let mut damaged = standby(end);
         damaged.report.troubles.insert(NodeCondition::DataDamaged);
         assert!(!near(aged_report(NodeState::Active, end, 0), damaged));
         assert!(!near(aged_report(NodeState::Active, end, 13_000), standby(end)), "the standby's lag is unknown");
         assert!(!near(aged_report(NodeState::Active, end, 0), aged_report(NodeState::Rejoining, end, 0)));
         assert!(
-            !should_get_reads(NodeId(1), &record, &[(NodeId(1), standby(end))].into(), lease),
+            !should_get_reads(NodeId(1), &record, &[(NodeId(1), standby(end))].into(), Some(Lsn(end)), lease),
             "it is to become active"
         );
+    }
+
+    #[test]
+    fn end_of_wal_outlasts_reports_without_a_position_for_a_while() {
+        let mut stopping = aged_report(NodeState::Active, 0, 0);
+        stopping.report.data.as_mut().unwrap().position = None;
+        let mut wal_end = ActiveWalEnd::default();
+        let mut update = |report: &AgedReport, millis| {
+            wal_end.update(Some(report), Duration::from_secs(1), BootTime::from_millis(millis))
+        };
+
+        assert_eq!(update(&stopping, 0), None);
+        assert_eq!(update(&aged_report(NodeState::Active, 7, 100), 1100), Some(Lsn(7)));
+        assert_eq!(update(&stopping, 12_000), Some(Lsn(7)));
+        assert_eq!(update(&stopping, 12_001), None);
     }
 
     #[test]

@@ -37,6 +37,7 @@ use crate::cluster::link_check::blocked_members;
 use crate::cluster::major_upgrade::require_not_held_back;
 use crate::cluster::operations::{conflict_error, start_operation, updating_node};
 use crate::cluster::pause::require_not_paused;
+use crate::cluster::zones::lacks_second_zone;
 use crate::cluster::{Cluster, find_member, member_name};
 use crate::database::user_slots::UserSlotSync;
 
@@ -55,6 +56,8 @@ const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// directory that is written constantly is never equal, so the switchover does not wait longer for that.
 const REPLICA_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const FILES_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const NO_SECOND_ZONE: &str = "No standby outside the active node's zone streams, so writes would wait after a switchover \
+    too (durability=two_zones). Nothing was done. Repair such a standby, or run `hasup options set durability=two_nodes`";
 
 /// A switchover as its caller asks for it.
 #[derive(Debug, Clone, Copy)]
@@ -369,6 +372,10 @@ impl SwitchoverCoordinator {
         };
         let describe = |blocker: &SwitchoverBlocker| describe_blocker(blocker, &self.cluster, &state, &details);
         match decide_switchover(&view, request) {
+            // The new active node could not establish its assignment, which also keeps replacements from joining.
+            SwitchoverDecision::Start { holder: Some(_), .. } if lacks_second_zone(&self.cluster, &state) => {
+                Ok(SwitchoverReadiness::NotYet(NO_SECOND_ZONE.to_owned()))
+            }
             SwitchoverDecision::Start { from, holder, to } => {
                 // An unreadable update lock may belong to the successor.
                 if holder.is_some() && request.respects_update_lock() {

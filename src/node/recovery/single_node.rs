@@ -237,6 +237,10 @@ fn check_recovery(
         false => describe_possible_data_loss(cluster, &state, &off, newest_commit),
     };
     may_be_lost.push_str(&format!(" A removal or a rotation of secrets that {name} has not learned of is undone."));
+    if state.options.durability != state.options.durability.for_single_node() {
+        may_be_lost
+            .push_str(" The durability changes from two_zones to two_nodes, as one node cannot commit in two zones.");
+    }
     if let Some(effect) = pending_restore::describe_effect_on_upgrade(&state, database)? {
         may_be_lost.insert_str(0, &format!("{effect} "));
     }

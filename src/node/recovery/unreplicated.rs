@@ -65,7 +65,7 @@ impl UnreplicatedWrites {
     /// Returns the state of a node whose WAL is all replicated or salvaged. Its last minority writes followed
     /// `minority`.
     pub(crate) fn settled(minority: Generation, durability: Durability) -> Self {
-        Self { settled_minority: minority, was_weak: durability != Durability::TwoNodes }
+        Self { settled_minority: minority, was_weak: durability.is_weak() }
     }
 
     /// Returns the reason why the node may hold unreplicated writes, if any. Its last minority writes followed the
@@ -74,7 +74,7 @@ impl UnreplicatedWrites {
         if minority != self.settled_minority {
             Some(UnreplicatedReason::MinorityWrites)
         } else {
-            (self.was_weak || durability != Durability::TwoNodes).then_some(UnreplicatedReason::WeakDurability)
+            (self.was_weak || durability.is_weak()).then_some(UnreplicatedReason::WeakDurability)
         }
     }
 }

@@ -12,6 +12,7 @@ mod self_checks;
 mod streaming;
 mod updates;
 mod warnings;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +38,7 @@ use hasup_ha::operations::major_upgrade::MajorUpgrade;
 use hasup_ha::plan::{NodePlan, NodeWaitReason};
 use hasup_ha::quorum::majority_of_every;
 use hasup_ha::readiness::Readiness;
-use hasup_ha::record::{Assignment, Member};
+use hasup_ha::record::{Assignment, Durability, Member};
 use hasup_ha::state::NodeState;
 use hasup_ha::timing::ProtocolTiming;
 use hasup_ha::view::{MembershipStatus, NodeView, RecordedAddressStatus};
@@ -57,6 +58,7 @@ use self::restarts::{Peer, RestartTracker};
 use self::self_checks::{SelfCheckMonitor, SelfChecks};
 use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, pause_warning, software_warnings};
+use self::zones::ZoneReport;
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
 use super::records::RecordMonitor;
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
@@ -69,6 +71,7 @@ use crate::cluster::operations::registry::running_operations;
 use crate::cluster::problem_source::{Observation, ProblemSource};
 use crate::cluster::receivers;
 use crate::cluster::tcp_heartbeat::observe_udp;
+use crate::cluster::zones::zones_of;
 use crate::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::database::LocalDatabase;
 use crate::database::access_rules::AccessRuleSync;
@@ -602,6 +605,7 @@ impl StatusPublisher {
         cluster.notes.extend(drift::notes(state));
         cluster.notes.extend(outdated_dsn_note(state, wall_now()));
         cluster.notes.extend(self.database.untested_version_note(me));
+        cluster.notes.extend(self.database.server_log.forgeable_prefix_note(me));
         cluster.notes.extend(self.database.warnings.reverted_settings_note().map(|note| format!("{me}: {note}")));
     }
 
@@ -1031,6 +1035,7 @@ fn node_status(
         postgres_failure: None,
         obstacles: None,
         held_back_on: None,
+        zone: zones_of(&cluster.store.state()).of(member.id).map(ToString::to_string),
         // A node knows only its own health checks.
         checks: BTreeMap::new(),
     }
@@ -1126,6 +1131,12 @@ fn cluster_status(
         (survived, hindrance)
     };
 
+    let zones = ZoneReport::new(state, record.filter(|_| majority && !is_behind), nodes, idle);
+    let (survived, hindrance) = match zones.tolerance().filter(|_| state.options.durability == Durability::TwoZones) {
+        Some((spare, why)) => (survived.min(spare), why.or(hindrance)),
+        None => (survived, hindrance),
+    };
+
     let may_fetch = record
         .filter(|_| view.has_database())
         .is_some_and(|record| failover_readiness::may_wait_for_fetch(record, nodes, view.updating_node, &readiness_of));
@@ -1163,6 +1174,7 @@ fn cluster_status(
             None => describe_failure_cost(record, majority, nodes, idle.unwrap_or_default()),
         },
         losses_survived: survived,
+        zones: zones.statuses(state, &readiness_of),
         writes_wait: false,
         notes: Vec::new(),
         warnings: Vec::new(),
@@ -1219,6 +1231,7 @@ pub(crate) mod tests {
     pub(crate) fn standby_status(id: u64) -> NodeStatus {
         NodeStatus {
             held_back_on: None,
+            zone: None,
             id: NodeId(id),
             name: format!("n{id}"),
             address: String::new(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hasup_api::problem::Problem;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_ha::zones::Zones;
 use hasup_store::tables::restore_hold::RestoreHold;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
@@ -67,6 +68,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<SlotIncidents>,
     check::<TlsRecord>,
     check::<WayBackFault>,
+    check::<Zones>,
 ];
 
 /// Returns the error of decoding the named record of type `T`.

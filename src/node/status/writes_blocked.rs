@@ -13,7 +13,7 @@ use hasup_files::{DirectoryRole, DirectoryStatus};
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::operations::major_upgrade::{MajorUpgrade, UpgradeOrder, UpgradePhase};
 use hasup_ha::quorum::{PositionReport, covers_every_commit, majority_of};
-use hasup_ha::record::Assignment;
+use hasup_ha::record::{Assignment, Durability};
 use hasup_ha::state::NodeState;
 
 use crate::database::cluster_settings::join_with_and;
@@ -413,6 +413,13 @@ impl QuorumDiagnosis<'_> {
         let is_missing = |node: &&NodeStatus| set.members.difference(streaming).any(|member| member.node == node.id);
         let missing: Vec<_> = self.status.nodes.iter().filter(is_missing).collect();
         let active = &self.active.name;
+        if set.members.is_empty() {
+            let cause =
+                format!("commits on {active} wait for a synchronous standby in another zone, and there is none");
+            let next = "Give every data node its zone with `hasup nodes set NODE zone=NAME`, or run `hasup options set \
+                durability=two_nodes`.";
+            return Some(writes_blocked_by(WritesBlockedReason::NoSynchronousStandby, &cause, next));
+        }
         let cause = format!(
             "commits on {active} wait for a synchronous standby. {lacking} more of {} must stream from it",
             join_node_names(missing.iter().copied())
@@ -431,18 +438,27 @@ impl QuorumDiagnosis<'_> {
             },
         };
         let standbys = missing.iter().filter(|node| node.held_back_on.is_none());
+        let needs_two_zones = self.status.cluster.durability == Durability::TwoZones;
         let finish = self.status.held_back().map(|(node, major)| {
+            let is_in_same_zone = needs_two_zones && node.zone == self.active.zone;
+            let first = if is_in_same_zone { "`hasup options set durability=two_nodes` and " } else { "" };
             format!(
-                "If no standby returns, run `hasup postgres upgrade --finish`: {} then takes a base backup and confirms \
-                 commits, which gives up the way back to PostgreSQL {major}.",
+                "If no standby returns, run {first}`hasup postgres upgrade --finish`: {} then takes a base backup and \
+                 confirms commits, which gives up the way back to PostgreSQL {major}.",
                 node.name
             )
         });
-        let next = format!(
-            "{} To accept writes without a standby, at the risk of losing them with {active}, run \
-             `hasup options set durability=one_node`.",
-            standbys.map(remedy).chain(finish).collect::<Vec<_>>().join(" ")
-        );
+        let weaker = match needs_two_zones && !streaming.is_empty() {
+            true => format!(
+                "To accept writes within one zone, at the risk of losing them with the zone of {active}, run `hasup \
+                 options set durability=two_nodes`."
+            ),
+            false => format!(
+                "To accept writes without a standby, at the risk of losing them with {active}, run `hasup options set \
+                 durability=one_node`."
+            ),
+        };
+        let next = standbys.map(remedy).chain(finish).chain([weaker]).collect::<Vec<_>>().join(" ");
         Some(writes_blocked_by(WritesBlockedReason::NoSynchronousStandby, &cause, &next))
     }
 

@@ -57,6 +57,9 @@ pub struct NodeBody {
     /// Whether the node is never made active automatically.
     #[serde(default)]
     pub nofailover: Option<bool>,
+    /// The node's zone. An empty text removes it. Since 0.24.0.
+    #[serde(default)]
+    pub zone: Option<String>,
 }
 
 /// A change of the receiving node's mode.

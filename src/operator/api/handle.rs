@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_base::types::BootTime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -27,6 +28,7 @@ pub struct QueuedApiRequest {
 pub struct NodeHandle {
     status: watch::Receiver<Arc<Status>>,
     requests: mpsc::Sender<QueuedApiRequest>,
+    current_as_of: Option<watch::Receiver<Option<BootTime>>>,
 }
 
 impl NodeHandle {
@@ -36,7 +38,18 @@ impl NodeHandle {
     /// Returns a handle that reads `status`, and the receiver of the request queue, with room for `capacity` requests.
     pub fn new(status: watch::Receiver<Arc<Status>>, capacity: usize) -> (Self, mpsc::Receiver<QueuedApiRequest>) {
         let (orders, queue) = mpsc::channel(capacity);
-        (Self { status, requests: orders }, queue)
+        (Self { status, requests: orders, current_as_of: None }, queue)
+    }
+
+    /// Adds the instant before which the node's readers see every acknowledged commit. It changes too often for the status.
+    #[must_use]
+    pub fn with_freshness(self, current_as_of: watch::Receiver<Option<BootTime>>) -> Self {
+        Self { current_as_of: Some(current_as_of), ..self }
+    }
+
+    /// Returns an upper bound on the age of the node's data at `now`, or `None` if that is unknown.
+    pub fn data_age(&self, now: BootTime) -> Option<Duration> {
+        Some(now.since((*self.current_as_of.as_ref()?.borrow())?))
     }
 
     /// Returns the status that the node last published.

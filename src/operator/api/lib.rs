@@ -41,3 +41,4 @@ pub mod ui;
 pub mod updates;
 pub mod verdict;
 pub mod writes_blocked;
+pub mod zones;

@@ -55,12 +55,14 @@ pub enum NodeRequest {
         /// A request with `true` is refused, as hasup has no promotion that may lose acknowledged commits.
         force: bool,
     },
-    /// Change a node's priority or `nofailover` mark. A field that is `None` stays unchanged.
+    /// Change a node's priority, `nofailover` mark or zone. A field that is `None` stays unchanged.
     NodesSet {
         name: String,
         priority: Option<u32>,
         /// Whether the node is never made active automatically.
         nofailover: Option<bool>,
+        /// The node's zone. An empty text removes it.
+        zone: Option<String>,
     },
     /// Change the mode of the receiving node, with a switchover if the mode requires one.
     ModeSet { mode: NodeMode },

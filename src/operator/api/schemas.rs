@@ -207,6 +207,8 @@ mirror! {
         BestEffort,
         /// Commits wait for no standby.
         OneNode,
+        /// Commits wait for standbys outside the active node's zone, and block if there is none.
+        TwoZones,
     }
 }
 

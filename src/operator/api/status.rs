@@ -29,6 +29,7 @@ use crate::takeover::TakeoverTimings;
 use crate::updates::UpdatesStatus;
 use crate::verdict::{prepend_problem, stale_status_problem};
 use crate::writes_blocked::WritesBlocked;
+use crate::zones::ZoneStatus;
 
 /// The age at which a status is marked as stale. The control loop normally publishes several times a second.
 const STALE_STATUS_AGE: Duration = Duration::from_secs(3);
@@ -224,6 +225,9 @@ pub struct ClusterStatus {
     /// Whether the members are servers of `hasup agent`. Since 0.18.0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub consul_servers: bool,
+    /// The zones of the members, and what the loss of each would cost. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<ZoneStatus>,
 }
 
 /// The contacts and replication streams between the members, as far as the reporting node knows them.
@@ -392,6 +396,9 @@ pub struct NodeStatus {
     /// `rejoining`, but its PostgreSQL stays stopped until the upgrade is finished or rolled back. Since 0.24.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_back_on: Option<u32>,
+    /// The member's zone, if it has one. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 impl NodeStatus {

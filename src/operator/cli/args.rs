@@ -120,6 +120,9 @@ pub struct NodeFlags {
     /// becomes active automatically), or witness (no PostgreSQL); default: auto
     #[arg(long, value_name = "MODE")]
     pub mode: Option<String>,
+    /// The rack, room or availability zone that this machine is in; see `hasup manual zones`
+    #[arg(long, value_name = "NAME")]
+    pub zone: Option<String>,
     /// The same as --mode witness: the node votes, but runs no PostgreSQL
     #[arg(long)]
     pub witness: bool,
@@ -673,12 +676,12 @@ pub enum NodesCommand {
     ///
     /// Each node must present its certificate at the new address, and must no longer answer at the old one.
     Moved(super::commands::moved::MovedFlags),
-    /// Set a node's priority, or exclude it from failover
+    /// Set a node's priority or zone, or exclude it from failover
     Set {
         /// The node to change
         node: String,
-        /// priority=N (among nodes with equally recent data, the highest wins), or nofailover=true|false (true: the
-        /// node never becomes active)
+        /// priority=N (among nodes with equally recent data, the highest wins), nofailover=true|false (true: the
+        /// node never becomes active), or zone=NAME (without a name: no zone)
         #[arg(required = true, value_name = "KEY=VALUE")]
         changes: Vec<String>,
     },
@@ -760,7 +763,8 @@ pub enum PostgresCommand {
     ///
     /// Install the new version on all data nodes first. They rehearse the upgrade while the cluster serves, and clients
     /// then wait for some seconds. With three or more data nodes, one is held back on the old version until --finish or
-    /// --roll-back. The upgrade continues if this command is interrupted. Example: hasup postgres upgrade 18 --check
+    /// --roll-back. A confirmed upgrade continues if this command is interrupted. Example: hasup postgres upgrade 18
+    /// --check
     Upgrade(super::commands::major_upgrade::UpgradeFlags),
     /// Show databases, sessions, lock waits and the costliest statements
     ///

@@ -16,7 +16,7 @@ use hasup_base::config::Address;
 use hasup_base::role::RoleState;
 use hasup_base::sys::clock;
 use hasup_base::types::BootTime;
-use hasup_base::types::units::parse_size_or_bytes;
+use hasup_base::types::units::{parse_duration, parse_size_or_bytes};
 use hasup_ha::state::NodeState;
 use hasup_services::{ServiceState, ServiceStatus};
 use serde_json::{Value, json};
@@ -154,7 +154,10 @@ impl RoleEndpoint {
             .parameter(parameter("minority", "With `active`, a node that accepts minority writes counts as active."))
             .response("200", response("The request succeeded."));
         if matches!(self, Self::Replica | Self::Asynchronous | Self::ReadOnly) {
-            operation = operation.parameter(parameter("lag", "The maximum lag of a standby, such as `16MB`."));
+            operation = operation.parameter(parameter(
+                "lag",
+                "The maximum lag of a standby, as a size such as `16MB` or a time such as `5s`.",
+            ));
         }
         match self {
             Self::AmpState | Self::AmpStates | Self::AmpPriority => operation,
@@ -195,7 +198,7 @@ fn handlers(endpoint: RoleEndpoint, is_plaintext: bool) -> MethodRouter<Api> {
         let now = clock::boot_now();
         let status = status.with_staleness_at(now);
         let is_active = is_active(&role, &status, &query, now);
-        let (code, body) = answer(endpoint, &query, &status, is_active, now);
+        let (code, body) = answer(endpoint, &query, &status, is_active, api.handle.data_age(now), now);
         let mut response = json_response(code, &body, has_body);
         if endpoint.locates_active_node() && !is_active && has_no_active_node(&status) {
             response.headers_mut().insert(header::RETRY_AFTER, retry_after(&status));
@@ -244,8 +247,11 @@ fn answer(
     query: &QueryParams,
     status: &Status,
     is_active: bool,
+    data_age: Option<Duration>,
     now: BootTime,
 ) -> (StatusCode, Value) {
+    let lag = LagLimit::of(query);
+    let is_within_limit = lag.is_met(status, data_age);
     let reads_as_standby = serves_as_standby(status);
     let or_503 = |is_so: bool| {
         let code = if is_so { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -259,17 +265,21 @@ fn answer(
         RoleEndpoint::AmpPriority => (StatusCode::OK, json!(status.node(&status.me).map(|node| node.priority))),
         RoleEndpoint::AmpStates => (StatusCode::OK, amp_states(status, is_active)),
         RoleEndpoint::Primary => or_503(is_active),
-        RoleEndpoint::Replica => or_503(!is_active && reads_as_standby && is_lag_within_limit(status, query)),
+        RoleEndpoint::Replica => or_503(!is_active && reads_as_standby && is_within_limit),
         RoleEndpoint::Synchronous => or_503(!is_active && reads_as_standby && is_synchronous_standby(status)),
         RoleEndpoint::ReadOnlySynchronous => or_503(is_active || reads_as_standby && is_synchronous_standby(status)),
         RoleEndpoint::StandbyLeader => or_503(false),
-        RoleEndpoint::Asynchronous => or_503(
-            !is_active && reads_as_standby && !is_synchronous_standby(status) && is_lag_within_limit(status, query),
-        ),
+        RoleEndpoint::Asynchronous => {
+            or_503(!is_active && reads_as_standby && !is_synchronous_standby(status) && is_within_limit)
+        }
         RoleEndpoint::ReadOnly => {
             let can_read = status.postgres.is_accepting && !status.postgres.has_read_obstacle;
             let reads_cut_off = status.state == NodeState::Minority && can_read && status.not_a_member.is_none();
-            or_503(is_active || reads_cut_off || reads_as_standby && is_lag_within_limit(status, query))
+            // A lag in bytes is unknown without the other nodes, whereas the age of the data is not.
+            let is_too_old = matches!(lag, LagLimit::Time(_)) && !is_within_limit;
+            let writes_alone = is_active && status.state == NodeState::ActiveMinority;
+            let reads_alone = (reads_cut_off || writes_alone) && !is_too_old;
+            or_503(is_active && !writes_alone || reads_alone || reads_as_standby && is_within_limit)
         }
         RoleEndpoint::Health if status.cluster.no_database => or_503(is_running_without_database(status)),
         RoleEndpoint::Readiness if status.cluster.no_database => or_503(is_active || reads_as_standby),
@@ -298,11 +308,36 @@ fn is_running_without_database(status: &Status) -> bool {
     status.stale_ms.is_none() && !matches!(status.state, NodeState::Empty | NodeState::Failed)
 }
 
-/// Returns whether this standby satisfies Patroni's `lag` parameter: a maximum lag in bytes, optionally with `kB`, `MB`
-/// or `GB`.
-fn is_lag_within_limit(status: &Status, query: &QueryParams) -> bool {
-    let Some(text) = query.get("lag") else { return true };
-    let Ok(limit) = parse_size_or_bytes(text) else { return false };
+/// The parameter `lag` of a role endpoint.
+#[derive(Debug, Clone, Copy)]
+enum LagLimit {
+    Absent,
+    Bytes(u64),
+    Time(Duration),
+    Invalid,
+}
+
+impl LagLimit {
+    /// Parses a size as Patroni does, or else a time. So `5m` is a size, and `5min` a time.
+    fn of(query: &QueryParams) -> Self {
+        let Some(text) = query.get("lag") else { return Self::Absent };
+        parse_size_or_bytes(text)
+            .map(Self::Bytes)
+            .or_else(|_| parse_duration(text).map(Self::Time))
+            .unwrap_or(Self::Invalid)
+    }
+
+    fn is_met(self, status: &Status, data_age: Option<Duration>) -> bool {
+        match self {
+            Self::Absent => true,
+            Self::Bytes(limit) => is_lag_within_bytes(status, limit),
+            Self::Time(limit) => data_age.is_some_and(|age| age <= limit),
+            Self::Invalid => false,
+        }
+    }
+}
+
+fn is_lag_within_bytes(status: &Status, limit: u64) -> bool {
     let active = status.active.as_ref().and_then(|name| status.node(name));
     // A standby that is partitioned only from the active node would otherwise compare itself with an outdated position.
     let told_within = LAG_REPORT_MAX_AGE + Duration::from_millis(status.cluster.lease_ms);
@@ -438,7 +473,7 @@ mod tests {
             _ => RoleKind::Standby,
         };
         let role = RoleState { kind: standing, until: BootTime::from_millis(2000), ..RoleState::default() };
-        super::answer(question, query, status, is_active(&role, status, query, now), now)
+        super::answer(question, query, status, is_active(&role, status, query, now), None, now)
     }
 
     #[test]
@@ -611,6 +646,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
             postgres_failure: None,
             obstacles: None,
             held_back_on: None,
+            zone: None,
         }
     }
 
@@ -681,10 +717,26 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
     #[test]
     fn replica_with_unknown_lag_fails_any_lag_limit() {
         let status = status_in_state(NodeState::Standby);
-        for lag in ["1MB", "10", "x", "9999999999999GB"] {
+        for lag in ["1MB", "10", "1h", "x", "9999999999999GB"] {
             let code =
                 answer(RoleEndpoint::Replica, &QueryParams::parse(&format!("lag={lag}")), &status, BootTime(0)).0;
             assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE, "the lag is unknown, so lag={lag} must fail");
+        }
+    }
+
+    #[test]
+    fn lag_in_time_is_compared_with_the_age_of_the_data() {
+        let status = status_in_state(NodeState::Standby);
+        let code = |lag: &str| {
+            let query = QueryParams::parse(&format!("lag={lag}"));
+            super::answer(RoleEndpoint::Replica, &query, &status, false, Some(Duration::from_secs(2)), BootTime(0)).0
+        };
+
+        for lag in ["2s", "2500ms", "2+s", "5min"] {
+            assert_eq!(code(lag), StatusCode::OK, "{lag}");
+        }
+        for lag in ["1999ms", "0s", "5m", "5", "-5s", ""] {
+            assert_eq!(code(lag), StatusCode::SERVICE_UNAVAILABLE, "{lag}");
         }
     }
 }

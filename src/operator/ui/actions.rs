@@ -111,6 +111,7 @@ pub(super) async fn perform(visit: &Visit<'_>, path: &str) -> Result<Outcome, Ap
             name: field(query, "node")?,
             priority: Some(field(query, "priority")?),
             nofailover: Some(query.has_flag("nofailover")),
+            zone: None,
         },
         "pause" => {
             NodeRequest::Pause { lasts: Some(Duration::from_secs(field(query, "seconds")?)).filter(|it| !it.is_zero()) }

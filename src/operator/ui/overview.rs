@@ -4,6 +4,7 @@ use hasup_api::pool::PoolStatus;
 use hasup_api::problem::Problem;
 use hasup_api::status::{NodeStatus, Status};
 use hasup_api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
+use hasup_api::zones::describe_nodes_without_zone;
 use hasup_base::types::ByteSize;
 use hasup_base::types::units::format_millis;
 use hasup_ha::state::NodeState;
@@ -86,6 +87,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             (card("Running operations", messages(operations.iter().map(|it| (Tone::Info, it.as_str())))))
         }
         section.card #nodes { h2 { "Nodes" } (nodes(status, can_act)) }
+        @if !status.cluster.zones.is_empty() { section.card #zones { h2 { "Zones" } (zones(status)) } }
         div.columns {
             (card(if status.cluster.no_database { "Topology" } else { "Replication" }, network::diagram(status)))
             (card("Who reaches whom", network::matrix(status)))
@@ -196,6 +198,22 @@ fn nodes(status: &Status, can_act: bool) -> Html {
     });
     let headers = ["Node", "Role", "Readiness", "Lag", "Priority", "Raft", "Version"];
     table(headers, rows, "The node has not loaded its members yet.")
+}
+
+fn zones(status: &Status) -> Html {
+    let rows = status.cluster.zones.iter().map(|zone| {
+        let tone = match zone.if_lost {
+            None => Tone::Neutral,
+            Some(loss) if loss.loses_commits => Tone::Critical,
+            Some(loss) if loss.blocks_writes => Tone::Warning,
+            Some(_) => Tone::Good,
+        };
+        [text(&zone.name), text(zone.nodes.join(", ")), badge(tone, &zone.describe_loss())]
+    });
+    html! {
+        (table(["Zone", "Nodes", "Its loss would mean"], rows, ""))
+        @if let Some(note) = describe_nodes_without_zone(&status.nodes) { p { (prose(&note)) } }
+    }
 }
 
 fn readiness(node: &NodeStatus) -> Html {

@@ -93,6 +93,7 @@ pub const SETTINGS: &[SettingDefinition] = &[
         "auto",
         "how this node takes part: auto, master, standby, hot_standby, hot_backup or witness",
     ),
+    define_setting("zone", SettingType::Text, "", "the rack, room or availability zone that this machine is in"),
     define_setting("witness", SettingType::Bool, "false", "make this node a witness: it votes, but runs no PostgreSQL"),
     define_setting("no_postgres", SettingType::Bool, "false", "the cluster runs no PostgreSQL; fixed when it starts"),
     define_setting("peer.listen", SettingType::List, "(host_ip)", "hosts to listen on for other nodes"),

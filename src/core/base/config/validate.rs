@@ -17,7 +17,7 @@ use super::raw::{
 use super::sizing::check_own_setting;
 use super::{BalancerCredentials, EndpointConfig, LogConfig, LogFormat, NodeConfig, PostgresConfig};
 use crate::types::units::parse_rate;
-use crate::types::{NodeMode, NodeName};
+use crate::types::{NodeMode, NodeName, ZoneName};
 
 /// The machine's host name and address, from which the defaults of some settings are derived.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -118,6 +118,7 @@ impl ConfigValidator {
             self.report_problem("user", problem, &hint);
         }
         let mode = self.mode();
+        let zone = self.zone(has_database);
         let peer = self.endpoint("peer", &stand_in, 7400);
         let api = self.endpoint("api", &stand_in, 7401);
         let ui = listeners::validate_ui(self, &api);
@@ -152,6 +153,7 @@ impl ConfigValidator {
             is_witness: mode == NodeMode::Witness,
             has_database,
             mode,
+            zone,
             peer,
             api,
             ui,
@@ -176,6 +178,16 @@ impl ConfigValidator {
                 mode
             }
         }
+    }
+
+    fn zone(&mut self, has_database: bool) -> Option<ZoneName> {
+        let zone = Some(self.text("zone", "")).filter(|text| !text.is_empty())?.parse().ok();
+        if zone.is_none() {
+            self.report_problem("zone", "is not valid", ZoneName::ADVICE);
+        } else if !has_database {
+            self.report_problem("zone", "contradicts no_postgres = true", "remove it");
+        }
+        zone
     }
 
     fn endpoint(&mut self, section: &str, host: &Host, default_port: u16) -> EndpointConfig {

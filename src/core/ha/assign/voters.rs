@@ -14,10 +14,15 @@ use crate::view::MemberView;
 /// Returns the desired voter set: normally an odd number of nodes, preferring current voters (L23, L32).
 fn desired_voters(planner: &LeaderPlanner<'_>, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let set = planner.a.commit_sets.last();
+    let streaming = planner.reachable_active_report().map(|active| active.streaming).unwrap_or_default();
     // A node that lost its Raft log could vote twice in one term.
     let remembers = |node: NodeId| !planner.view.goals.without_log.contains(&node);
     let is_ready = |node: NodeId, member: &MemberView| {
-        let is_counted = set.is_some_and(|set| set.members.iter().any(|data| data.node == node));
+        let is_counted = match planner.may_confirm(node, planner.a.node) {
+            true => set.is_some_and(|set| set.members.iter().any(|data| data.node == node)),
+            // A standby in the active node's zone is in no set (L36).
+            false => streaming.iter().any(|data| data.node == node),
+        };
         // Without a database, the Raft log is all that a voter needs (L31).
         let holds_data = !planner.view.has_database
             || !member.capabilities().confirms_commits

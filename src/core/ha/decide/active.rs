@@ -217,11 +217,13 @@ impl ActivePlanner<'_> {
     }
 
     /// Returns the desired `synchronous_standby_names`: the assignment's newest set. If that set requires no standby, a
-    /// name that matches no standby blocks commits until the assignment is established (L15).
+    /// name that matches no standby blocks commits until the assignment is established (L15). The same name stands for
+    /// a set that requires a standby and has none (L36).
     fn desired_sync_standby_names(&self) -> SyncStandbyNames {
         let newest = self.assigned_sync_set();
         match newest.k {
             0 if !self.a.opened => SyncStandbyNames::BlockAll,
+            1.. if newest.members.is_empty() => SyncStandbyNames::BlockAll,
             _ => SyncStandbyNames::Set(newest),
         }
     }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::Operation;
 use super::data_switch::{DataSwitch, INSTALL_TIMEOUT, SwitchFailover, mark_incomplete};
 use crate::assign::{AssignmentChange, AssignmentWaitReason, LeaderPlan, assign};
+use crate::condition::NodeCondition;
 use crate::heartbeat::{ActiveNodeReport, PeerView};
 use crate::record::{Assignment, ResignReason};
 use crate::state::NodeState;
@@ -69,6 +70,13 @@ pub struct UpgradeOrder {
     pub promoted: Generation,
     /// The system identifier of the former database.
     pub system_identifier: u64,
+}
+
+impl UpgradeOrder {
+    /// Returns how long the conversion may take, so that either version can start within the longest pause.
+    pub fn conversion_limit(&self) -> Duration {
+        self.max_pause.saturating_sub(RESTART_TIME).max(self.max_pause / 2)
+    }
 }
 
 /// The phases of a major upgrade, in order. A roll-back passes through the last three again.
@@ -395,7 +403,7 @@ impl MajorUpgrade {
             Some("a data node has joined or left".to_owned())
         } else if view.goals.pause.is_some() {
             Some("the cluster was paused".to_owned())
-        } else if view.resigned_for > max_pause.saturating_sub(RESTART_TIME).max(max_pause / 2) {
+        } else if view.resigned_for > self.order.conversion_limit() {
             Some(format!("the conversion would have paused writes for more than {max_pause:?}"))
         } else {
             None
@@ -417,6 +425,12 @@ impl MajorUpgrade {
         let is_streaming = |node: &NodeId| {
             *node == assignment.node || active.is_some_and(|it| it.streaming.iter().any(|it| it.node == *node))
         };
+        // Writes would pause until such a standby has caught up.
+        let is_behind = |node: &&NodeId| {
+            let report = view.members.get(node).and_then(|member| member.report.as_ref());
+            let late = [NodeCondition::ReplayStuck, NodeCondition::ReplayInterrupted, NodeCondition::ReplayBehind];
+            report.is_some_and(|report| late.iter().any(|condition| report.troubles.contains(condition)))
+        };
 
         let next = if self.order.is_check {
             Self { way_back: None, ..self.in_phase(UpgradePhase::Checked) }
@@ -426,6 +440,8 @@ impl MajorUpgrade {
             self.aborted(overrun)
         } else if let Some(node) = self.nodes.keys().find(|node| !is_streaming(node)) {
             self.aborted(format!("{} does not replicate", node.display_name()))
+        } else if let Some(node) = self.nodes.keys().find(is_behind) {
+            self.aborted(format!("{} is behind with its replay of WAL", node.display_name()))
         } else if assignment.opened {
             self.in_phase(UpgradePhase::Converting)
         } else {

@@ -101,7 +101,7 @@ impl ReplicaView<'_> {
         let is_awaited = |node: &&NodeId| self.assignment.is_some_and(|it| assignment_depends_on(it, **node));
         let needed = match self.durability {
             Durability::TwoNodes => majority_of(holders.len() + lacking.iter().filter(is_awaited).count()).max(2),
-            Durability::OneNode | Durability::BestEffort => 2,
+            Durability::TwoZones | Durability::OneNode | Durability::BestEffort => 2,
         };
         if let Some(lacking) = lacking.first().filter(|_| holders.len() < needed) {
             return Err(TooFewReplicas::Missing { lacking: *lacking, remaining: holders.len(), needed });
@@ -133,7 +133,7 @@ impl ReplicaView<'_> {
 }
 
 /// Returns whether a node is reachable and has all data, so that it can confirm commits.
-fn has_current_copy(node: &Readiness) -> bool {
+pub fn has_current_copy(node: &Readiness) -> bool {
     !node.obstacles().any(|it| matches!(it, Obstacle::Unreachable | Obstacle::DataIncomplete | Obstacle::NotStreaming))
 }
 

@@ -50,6 +50,7 @@ fn leader_view(count: u64, reports: Reports<'_>) -> ClusterView {
         goals: OperatorGoals::default(),
         members: voters.iter().map(|node| (*node, member.clone())).collect(),
         durability: Durability::TwoNodes,
+        zones: crate::zones::Zones::default(),
         raft_voters: vec![voters.clone()],
         raft_caught_up: voters,
         links: LinkReports(reports.iter().map(report).collect()),

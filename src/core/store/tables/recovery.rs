@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, NodeId};
-use hasup_ha::record::{HistoryEvent, Member, OperatorGoals};
+use hasup_ha::record::{ClusterOptions, HistoryEvent, Member, OperatorGoals};
 use hasup_ha::recovery::assignment_after_recovery;
 
 use super::records::{self, StoredRecord};
@@ -61,6 +61,12 @@ pub fn recover(state: &mut ReplicatedState, index: u64, survivor: &RecoverySurvi
     addresses::record_change(state, addresses);
     // The old goals refer to members that are gone.
     state.goals = Versioned { value: Arc::new(OperatorGoals::default()), index };
+
+    let durability = state.options.durability.for_single_node();
+    if durability != state.options.durability {
+        let options = ClusterOptions { durability, ..(*state.options.value).clone() };
+        state.options = Versioned { value: Arc::new(options), index };
+    }
 
     if own.capabilities().holds_data {
         let before = state.assignment.as_ref().map(|record| &*record.value);

@@ -3,7 +3,7 @@
 use hasup_base::codec::EncodingFormat;
 use hasup_base::config::RaisableLimit;
 use hasup_base::gate::Gate;
-use hasup_ha::record::{ClusterOptions, ConsulNames, Member};
+use hasup_ha::record::{ClusterOptions, ConsulNames, Durability, Member};
 
 use super::command::CommandRejection;
 use super::state::ReplicatedState;
@@ -42,6 +42,8 @@ fn can_read_options(member: &Member, options: &ClusterOptions) -> bool {
     (options.consul == ConsulNames::default() || member.supports(Gate::ConsulNames))
         && (!options.admits_unlisted_servers || member.supports(Gate::UnlistedServers))
         && (options.cluster_name.is_none() || member.supports(Gate::ClusterName))
+        && (options.durability != Durability::TwoZones || member.supports(Gate::Zones))
+        && (options.max_read_lag.is_none() || member.supports(Gate::ReadLag))
 }
 
 /// The named records that an older member must not ignore. It would let the operator's CA open hasup's roles, or leave

@@ -385,7 +385,11 @@ pub enum SyncStandbyNamesSetting {
 impl SyncStandbyNamesSetting {
     /// Returns the value for a synchronous standby set: `Empty` if commits need not wait.
     pub fn from_set(set: &SyncStandbySet) -> Self {
-        if set.k == 0 || set.members.is_empty() { Self::Empty } else { Self::Any(set.clone()) }
+        match set.k {
+            0 => Self::Empty,
+            _ if set.members.is_empty() => Self::BlockAll,
+            _ => Self::Any(set.clone()),
+        }
     }
 
     /// Renders the value as PostgreSQL shows it.

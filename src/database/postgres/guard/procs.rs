@@ -1,7 +1,7 @@
 //! Finds and signals all processes of a PostgreSQL server, using `/proc`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use hasup_base::sys::optional;
@@ -162,6 +162,25 @@ pub fn children_of(parent: u32) -> io::Result<Vec<(u32, String)>> {
         }
     }
     Ok(children)
+}
+
+/// Returns whether `child` is known to have a socket that its `parent` lacks, such as the connection of a client.
+pub(crate) fn has_own_socket(child: u32, parent: u32) -> bool {
+    match (sockets_of(child), sockets_of(parent)) {
+        // A parent that has exited lists nothing, although the child may have inherited its sockets.
+        (Ok(own), Ok(inherited)) => !inherited.is_empty() && !own.is_subset(&inherited),
+        _ => false,
+    }
+}
+
+/// Returns the open sockets of the process `pid`, each as `socket:[INODE]`.
+fn sockets_of(pid: u32) -> io::Result<BTreeSet<PathBuf>> {
+    let mut sockets = BTreeSet::new();
+    for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let target = optional::found(fs::read_link(descriptor?.path()))?;
+        sockets.extend(target.filter(|target| target.to_string_lossy().starts_with("socket:[")));
+    }
+    Ok(sockets)
 }
 
 /// Sends `signal` to `pid`, ignoring the error if the process has already exited.

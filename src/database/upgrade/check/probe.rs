@@ -171,7 +171,8 @@ async fn check_collations(
             Ok(new_version) if new_version == *version => {}
             Ok(new_version) => report.obstacles.push(format!(
                 "{subject}, has version {} now, but {} with PostgreSQL {major}, so indexes on text could return wrong \
-                 results. Install a build of PostgreSQL {major} that uses the same library as the current one",
+                 results. Install builds of both versions that use the same library, as from postgresql.org's \
+                 repository. If that changes the current version's library, reindex as `hasup check` then advises",
                 version.as_deref().unwrap_or("none"),
                 new_version.as_deref().unwrap_or("none")
             )),

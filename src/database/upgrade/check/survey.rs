@@ -22,6 +22,9 @@ select format('%s replication slot %s', slot_type, slot_name) from pg_replicatio
 where not temporary and slot_name !~ '^hasup_([ns][0-9]+|archive)$' and slot_name <> 'pg_conflict_detection'
 order by slot_name";
 
+/// Query for the replication origins that belong to no subscription, as those of pglogical.
+const USER_ORIGINS_QUERY: &str = "select roname from pg_replication_origin where roname !~ '^pg_' order by roname";
+
 const SUBSCRIPTIONS_QUERY: &str = "\
 select format('%I in the database %I', subname, datname)
 from pg_subscription join pg_database on pg_database.oid = subdbid order by datname, subname";
@@ -191,7 +194,7 @@ async fn default_collation(session: &mut PgSession, database: &Database, major: 
     Ok(Collation { provider: database.provider, locale, version })
 }
 
-/// Reports prepared transactions, replication slots and subscriptions.
+/// Reports prepared transactions, replication slots and origins, and subscriptions.
 async fn report_replication(session: &mut PgSession, major: u32, report: &mut CheckReport) -> Result<(), PgError> {
     let prepared = texts(session, "list its prepared transactions", PREPARED_QUERY).await?;
     if !prepared.is_empty() {
@@ -206,6 +209,13 @@ async fn report_replication(session: &mut PgSession, major: u32, report: &mut Ch
         report.warnings.push(format!(
             "the {slot} will not survive. Create it again after the upgrade; its consumer misses all changes that it \
              has not received by the pause, and those until the slot exists again"
+        ));
+    }
+
+    for origin in texts(session, "list its replication origins", USER_ORIGINS_QUERY).await? {
+        report.warnings.push(format!(
+            "the replication origin {origin:?} may not survive. Stop the program that uses it, and note its position \
+             in pg_replication_origin_status. If it is missing after the upgrade, create and advance it again"
         ));
     }
 

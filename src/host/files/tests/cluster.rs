@@ -278,12 +278,21 @@ impl MirrorTestCluster {
         self.wait_up_to(TEST_TIMEOUT, what, is_so).await;
     }
 
+    /// Waits until `is_so`. A failure also shows earlier statuses, as a scan may have repaired the cause since.
     pub(super) async fn wait_up_to(&self, timeout: Duration, what: &str, is_so: impl Fn() -> bool) {
-        let deadline = Instant::now() + scaled_timeout(timeout);
-        while !is_so() {
-            if Instant::now() > deadline {
-                let statuses: Vec<_> = self.processes.keys().map(|name| (name, self.status(name))).collect();
-                panic!("{what}: {statuses:#?}");
+        let timeout = scaled_timeout(timeout);
+        let statuses = || self.processes.keys().map(|name| (name, self.status(name))).collect::<Vec<_>>();
+        let (began_at, mut earlier) = (Instant::now(), None);
+        loop {
+            // Only a check that began after the deadline shows that it was missed.
+            let waited = began_at.elapsed();
+            if is_so() {
+                return;
+            }
+
+            assert!(waited <= timeout, "{what}: {:#?}\nearlier: {earlier:?}", statuses());
+            if waited > timeout * 3 / 4 {
+                earlier.get_or_insert_with(statuses);
             }
             sleep(Duration::from_millis(10)).await;
         }
@@ -295,8 +304,17 @@ impl MirrorTestCluster {
 
     /// Waits until rsync finds no difference between `source` and `copy`, and the replica reports "equal".
     pub(super) async fn wait_until_in_sync(&self, source: &str, copy: &str) {
-        let differs = || rsync_diff(&self.dir(source), &self.dir(copy));
-        self.wait_until(&format!("{copy} is as {source}"), || differs().is_empty()).await;
+        let printed = Mutex::new(String::new());
+        let is_same = || {
+            let difference = rsync_diff(&self.dir(source), &self.dir(copy));
+            if let Some(first) = difference.lines().next()
+                && std::mem::replace(&mut *printed.lock(), first.to_owned()) != first
+            {
+                eprintln!("the first difference between {source} and {copy}: {first}");
+            }
+            difference.is_empty()
+        };
+        self.wait_until(&format!("{copy} is as {source}"), is_same).await;
         self.wait_until("it says so", || self.status(copy).equal).await;
     }
 

@@ -495,7 +495,9 @@ impl OperationKind for MajorUpgrades {
     }
 
     fn describe(upgrade: &MajorUpgrade, _: &UpgradePhase, listing: &Listing<'_>) -> OperationStatus {
-        listing.entry(Self::STRICTEST, describe_upgrade(upgrade, listing.state))
+        let entry = listing.entry(Self::STRICTEST, describe_upgrade(upgrade, listing.state));
+        // The recorded node and time belong to the request for the upgrade, not to that for its roll-back.
+        if upgrade.is_rolled_back() { OperationStatus { ordered_on: None, ordered_at: None, ..entry } } else { entry }
     }
 
     fn clause(_: &str) -> String {

@@ -216,7 +216,7 @@ impl DamageMonitor<'_> {
         self.database.damage.update(|record| {
             for failure in failures.iter().filter(is_new) {
                 let mut files = record.files.keys().filter_map(|path| RelationFile::parse(path));
-                let is_of_map = self.database.server_log.has_torn_map_since(failure.database, failure.at_micros);
+                let is_of_map = self.database.server_log.has_only_torn_maps_since(failure.database, failure.at_micros);
                 if !is_of_map && !files.any(|file| file.database == failure.database) {
                     record.unlocated.insert(failure.database_name.clone(), failure.at_micros);
                     record.is_check_requested = true;

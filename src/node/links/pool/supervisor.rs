@@ -19,7 +19,7 @@ use hasup_pool::config::{CONFIG_FILE, DatabaseLimits, PoolConfig, RULES_FILE, US
 use hasup_pool::console::{self, ClientConnection, Console, DRAIN_TIMEOUT, ServerConnection, Usage, drain_and_kill};
 use hasup_pool::exhaustion::{ExhaustionWatch, SAMPLE_INTERVAL};
 use hasup_pool::program::{Program, enabled_system_units, find_program};
-use hasup_pool::rejections::{Rejection, RejectionWatch};
+use hasup_pool::rejections::{Refusal, Rejection, RejectionWatch};
 use hasup_pool::sharing::PoolId;
 use hasup_pool::versions::{SURVIVES_CANCEL_REQUESTS, TRACKS_READ_ONLY, Version};
 use hasup_pool::watchdog::{UNATTENDED_TIMEOUT, WITHOUT_LOANS_FILE};
@@ -37,6 +37,7 @@ use super::derive_password;
 use super::kept_default::{KeptDefaultFinding, KeptDefaultWatch};
 use super::pause::{ConsoleState, PauseControl};
 use super::read_only::ReadOnlyWatch;
+use super::read_route::ReadRouteFollower;
 use super::records::{PoolReports, PoolRules, PoolSettings, PoolShares};
 use super::shares::ShareHolder;
 use crate::cluster::Cluster;
@@ -80,9 +81,6 @@ pub(super) const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const RELAY_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for resolving a name in `postgres.listen`.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest interval at which the pool for reads follows a change of the standbys. One whose lag is near the limit
-/// comes and goes all the time.
-const READ_ROUTE_INTERVAL: Duration = Duration::from_secs(5);
 /// The file with a hash of everything that the running PgBouncer has loaded, so that a new daemon need not reload it.
 /// It is empty until a new PgBouncer is known to have all its ports.
 const LOADED_FILE: &str = "loaded";
@@ -143,6 +141,16 @@ pub(super) enum PoolProblem {
     )]
     NodeRejected(Rejection),
     #[error(
+        "clients of the role {0} fail, because PostgreSQL refuses the password that the pool has from them. Log in once \
+         through this pool with the current password, and restart the role's clients"
+    )]
+    OutdatedPassword(String),
+    #[error(
+        "clients of the {0} {1} fail, because other connections use up its connection limit. Raise the limit with \
+         `alter {0} NAME connection limit NUMBER`, or end some of those connections"
+    )]
+    ConnectionLimit(&'static str, String),
+    #[error(
         "all server connections to the database {0} are in use, and clients wait for one until they fail. Look for long \
          or idle transactions in pg_stat_activity, or give it more connections, as `hasup manual pool` explains under \
          Size"
@@ -181,6 +189,16 @@ pub(super) enum PoolProblem {
     Record(hasup_store::tables::UnreadableRecord),
 }
 
+impl From<Refusal> for PoolProblem {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Password { role } => Self::OutdatedPassword(role),
+            Refusal::RoleLimit { role } => Self::ConnectionLimit("role", role),
+            Refusal::DatabaseLimit { database } => Self::ConnectionLimit("database", database),
+        }
+    }
+}
+
 /// A time for each database and role.
 type StallTimes = BTreeMap<(String, Option<String>), Instant>;
 
@@ -216,8 +234,7 @@ struct Supervision {
     kept_default: KeptDefaultWatch,
     rejections: RejectionWatch,
     shares: ShareHolder,
-    /// The servers over which the pool for reads has spread its connections, and the time at which it did.
-    read_route: Option<(Vec<SocketAddr>, Instant)>,
+    read_route: ReadRouteFollower,
     /// Whether PgBouncer is known to have its usual timeouts. A former daemon may have left it with extended ones.
     has_usual_timeouts: bool,
 }
@@ -239,16 +256,6 @@ impl Supervision {
         }
         result?;
         self.reported_role.clone().map_or(Ok(()), |role| Err(PoolProblem::RoleWaits(role, log.to_owned())))
-    }
-
-    /// Adopts the relay's `servers` for reads unless the last change is too recent, and returns the adopted ones.
-    fn follow_read_route(&mut self, servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        let is_outdated =
-            |(adopted, at): &(Vec<SocketAddr>, Instant)| *adopted != servers && at.elapsed() >= READ_ROUTE_INTERVAL;
-        if !servers.is_empty() && self.read_route.as_ref().is_none_or(is_outdated) {
-            self.read_route = Some((servers, Instant::now()));
-        }
-        self.read_route.as_ref().map(|(adopted, _)| adopted.clone()).unwrap_or_default()
     }
 
     /// Makes the timeouts of a running PgBouncer longer by `extension`, or the usual ones again. Works during a pause.
@@ -409,9 +416,9 @@ impl PoolSupervisor {
                 (None, Some(settings)) => {
                     self.update_shares(&mut supervision).await;
                     let result = self.supervise(settings, &mut supervision).await;
-                    let admission = self.check_node_is_admitted(&mut supervision);
+                    let admission = self.check_server_logins(&mut supervision).await;
                     match supervision.keep_role_warning(result, &self.log) {
-                        // A rejection is the more precise reason for a role's wait.
+                        // A failed login is the more precise reason for a role's wait.
                         result @ Err(PoolProblem::RoleWaits(..)) => admission.and(result),
                         result => result.and(admission),
                     }
@@ -477,6 +484,8 @@ impl PoolSupervisor {
                 | PoolProblem::KeptDefault(_)
                 | PoolProblem::KeptDefaultUnchecked(..)
                 | PoolProblem::NodeRejected(_)
+                | PoolProblem::OutdatedPassword(_)
+                | PoolProblem::ConnectionLimit(..)
                 | PoolProblem::TooOldForNetwork(_)
                 | PoolProblem::RoleWaits(..),
             ) if known.probed_at.is_some() => PoolState::Running,
@@ -700,12 +709,20 @@ impl PoolSupervisor {
         self.check_surroundings(upstream)
     }
 
-    /// Checks that PostgreSQL has not rejected this node for a role that the pool admits. The test query cannot show
-    /// that, as its role has its own rules.
-    fn check_node_is_admitted(&self, known: &mut Supervision) -> Result<(), PoolProblem> {
+    /// Checks that PostgreSQL accepts the server connections of the clients that the pool admits. The test query cannot
+    /// show that, as its role has its own rules, password and limit.
+    async fn check_server_logins(&self, known: &mut Supervision) -> Result<(), PoolProblem> {
         let found = known.rejections.check(&self.log, &PoolRules::of(&self.cluster.store.state()), Instant::now());
-        let rejection = found.map_err(PoolError::io(format!("read {}", self.log.display())))?;
-        rejection.map_or(Ok(()), |rejection| Err(PoolProblem::NodeRejected(rejection)))
+        if let Some(rejection) = found.map_err(PoolError::io(format!("read {}", self.log.display())))? {
+            return Err(PoolProblem::NodeRejected(rejection));
+        }
+
+        let has_refusals = known.rejections.recent_refusals().next().is_some();
+        let Some((console, _)) = known.console.as_mut().filter(|_| has_refusals) else { return Ok(()) };
+        // While a pool has a server connection, its clients share that one instead of failing.
+        let unserved = console.pools_without_servers().await?;
+        let refusal = known.rejections.recent_refusals().find(|it| unserved.iter().any(|pool| it.concerns(pool)));
+        refusal.map_or(Ok(()), |refusal| Err(refusal.clone().into()))
     }
 
     /// Returns the CA certificates with which PgBouncer verifies the servers while it uses no tunnel. They include the
@@ -776,11 +793,12 @@ impl PoolSupervisor {
         let reloaded =
             PoolConfig { size: 0, databases: DatabaseLimits::new(), wait_extension: Duration::ZERO, ..config.clone() };
         hasher.update(reloaded.render().as_bytes());
-        // The relay chooses a server only for a new connection, so other standbys need a reconnection.
         if self.id.is_for_reads {
-            for address in known.follow_read_route(self.ports.servers_for_reads()) {
+            let spread = known.read_route.follow(self.ports.read_route(), Instant::now());
+            for address in &spread.servers {
                 hasher.update(address.to_string().as_bytes());
             }
+            hasher.update(&spread.returns.to_le_bytes());
         }
         hasher.update(users.as_bytes()).update(reports.access_hash.as_bytes()).update(rules.as_bytes());
         for path in [&config.ca_file, &config.certificate_file] {

@@ -28,7 +28,7 @@ pub(super) fn waiting_commits_message(
     let active = nodes.iter().find(|node| node.id == record.node && node.state == Some(NodeState::Active))?;
     let holding = |set: &SyncStandbySet| set.members.iter().filter(|member| streaming.contains(&member.node)).count();
     let lacks = |set: &SyncStandbySet| (set.k as usize).saturating_sub(holding(set));
-    let set = record.commit_sets.iter().find(|set| lacks(set) > 0)?;
+    let set = record.commit_sets.iter().find(|set| lacks(set) > 0 && !set.members.is_empty())?;
     let missing = nodes.iter().filter(|node| set.members.iter().any(|member| member.node == node.id));
     let missing: Vec<&NodeStatus> = missing.filter(|node| !streaming.contains(&node.id)).collect();
     let names = |nodes: &[&NodeStatus]| nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(" and ");

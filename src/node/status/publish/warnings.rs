@@ -8,6 +8,7 @@ use hasup_ha::heartbeat::HeartbeatView;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
 
+use crate::cluster::zones::zones_of;
 use crate::database::cluster_settings::join_with_and;
 
 /// Returns the warnings about the cluster's members. `others` returns the names of the members that reach a node which
@@ -91,6 +92,15 @@ pub(super) fn member_warnings(
         let message = "every node that could take over is marked nofailover. If the active node is lost, writes stop \
             until it is back, or until you remove a mark with `hasup nodes set NODE nofailover=false`";
         warnings.push(Problem::new(ProblemCode::NoFailoverCandidate, message));
+    }
+    for (node, zone) in &zones_of(state).refused {
+        let Some(name) = state.members.get(node).map(|member| member.name.as_str()) else { continue };
+        let message = format!(
+            "the setting zone = {zone} of {name} is not applied, because all writes would then wait for a second zone. If \
+             the machine is in {zone} already, commits may be in one zone only. Add a data node in another zone, or correct \
+             the setting and run `systemctl restart hasup` there"
+        );
+        warnings.push(Problem::new(ProblemCode::ZoneRefused, message).on_node(name));
     }
     for node in state.goals.removing.iter().filter_map(|node| state.members.get(node)) {
         let message = format!("{} is being removed", node.name);

@@ -66,7 +66,7 @@ problem_codes! {
     /// A recovery has left fewer than three nodes.
     NodesExcluded = "nodes_excluded", "let the excluded nodes rejoin, join new ones, or remove them";
     /// A wrongly recovered machine may accept writes.
-    RecoveryOverruled = "recovery_overruled", "switch it off, then run `hasup recover --acknowledge`";
+    RecoveryOverruled = "recovery_overruled", "switch that machine off, then run `hasup recover --acknowledge`";
     /// The members' replicated states differ.
     StoreDiverged = "store_diverged", "unless it is repaired automatically, run `hasup repair --from NODE`";
     /// This node cannot decode a replicated record.
@@ -79,6 +79,8 @@ problem_codes! {
     FrequentFailovers = "frequent_failovers", "fix the cause, then run `hasup switchover`";
     /// All standbys are marked `nofailover`.
     NoFailoverCandidate = "no_failover_candidate", "run `hasup nodes set NODE nofailover=false`";
+    /// A node's setting `zone` is not applied, because all writes would block.
+    ZoneRefused = "zone_refused", "add a data node in another zone, or correct the setting";
     /// The number of nodes is even.
     EvenNodeCount = "even_node_count", "add a node or a witness";
     /// There are three or more nodes, but fewer than three vote.
@@ -90,9 +92,9 @@ problem_codes! {
     /// A recovery has undone a rotation of the cluster secret.
     SecretRotationLost = "secret_rotation_lost", "run `hasup secret rotate`, unless a node repeats it";
     /// A receiver gets no notifications.
-    ReceiverFailing = "receiver_failing", "correct it, then run `hasup notify test`";
+    ReceiverFailing = "receiver_failing", "correct the receiver, then run `hasup notify test`";
     /// A node's heartbeats do not arrive.
-    NodeUnreachable = "node_unreachable", "check that it runs, and the network; if it is lost, replace it";
+    NodeUnreachable = "node_unreachable", "check the node and the network; replace a lost node";
     /// A lost node's place is kept for a new machine.
     NodeBeingReplaced = "node_being_replaced", "run `hasup join` there with the same name";
     /// A removal has not finished.
@@ -102,11 +104,11 @@ problem_codes! {
     /// A member runs on two machines.
     NodeCloned = "node_cloned", "switch the clone off";
     /// hasup is stopping on this node.
-    NodeStopping = "node_stopping", "start it again";
+    NodeStopping = "node_stopping", "start hasup again";
     /// hasup does not respond on this machine, so another node has answered.
-    LocalNodeDown = "local_node_down", "start hasup, or read its log";
+    LocalNodeDown = "local_node_down", "start hasup, or run `journalctl -u hasup`";
     /// The control loop of this node hangs.
-    StatusStale = "status_stale", "read its log";
+    StatusStale = "status_stale", "run `journalctl -u hasup` there";
     /// A node's checks of itself are overdue, or its list of problems from before a restart is lost.
     ProblemsUnknown = "problems_unknown", "if this lasts, check the disk and the log there";
     /// hasup repeatedly gets no CPU time on this node.
@@ -114,7 +116,7 @@ problem_codes! {
     /// One of this node's health checks fails.
     CheckFailing = "check_failing", "run `hasup status --checks`";
     /// A node's Raft has stopped, so it does not vote.
-    RaftStopped = "raft_stopped", "free disk space, or read its log";
+    RaftStopped = "raft_stopped", "free disk space, or run `journalctl -u hasup` there";
     /// A disk is nearly full.
     DiskLow = "disk_low", "free some space";
     /// A disk is full.
@@ -126,19 +128,19 @@ problem_codes! {
     /// Clocks differ by more than three seconds; critical if certificates are refused.
     ClocksDiffer = "clocks_differ", "correct the wrong clock";
     /// A node's certificate was not renewed.
-    CertificateExpiring = "certificate_expiring", "read its log";
+    CertificateExpiring = "certificate_expiring", "find the cause with `journalctl -u hasup` there";
     /// A member's host name does not resolve.
-    NameUnresolved = "name_unresolved", "check it with `getent hosts`";
+    NameUnresolved = "name_unresolved", "check the name with `getent hosts`";
     /// Heartbeats pass only over TCP.
     UdpBlocked = "udp_blocked", "open the peer port for UDP";
     /// A node cannot connect to another one that runs.
     LinkBroken = "link_broken", "open the peer port for TCP between all nodes";
     /// A node keeps losing packets.
-    PacketLoss = "packet_loss", "check its interface, cable and switch port";
+    PacketLoss = "packet_loss", "check the node's interface, cable and switch port";
     /// A node's new address is not in the store.
     AddressUnrecorded = "address_unrecorded", "run `hasup nodes moved` on every node";
     /// An unknown machine has a virtual address of the cluster.
-    AddressHeldElsewhere = "address_held_elsewhere", "open the ports to it, or remove the address there";
+    AddressHeldElsewhere = "address_held_elsewhere", "open the ports to the address, or remove the address there";
     /// PostgreSQL does not start, write or replicate.
     PostgresFailed = "postgres_failed", "correct the error in the message";
     /// A standby does not stream from the active node.
@@ -146,23 +148,23 @@ problem_codes! {
     /// A standby makes no progress with the replay of its WAL, or is far behind with it.
     ReplayStuck = "replay_stuck", "run `hasup status` there";
     /// No other node can connect to a node's PostgreSQL.
-    PostgresUnreachable = "postgres_unreachable", "open its port, or correct `postgres.advertise`";
+    PostgresUnreachable = "postgres_unreachable", "open PostgreSQL's port, or correct `postgres.advertise`";
     /// PostgreSQL accepts no new connections.
-    PostgresNotAccepting = "postgres_not_accepting", "resume or kill its main process";
+    PostgresNotAccepting = "postgres_not_accepting", "resume or kill PostgreSQL's main process";
     /// PostgreSQL listens on a declared address only on other nodes.
     PostgresNotListening = "postgres_not_listening", "correct `postgres.listen`, then restart the node";
     /// hasup's checks of PostgreSQL fail.
     PostgresUnchecked = "postgres_unchecked", "read PostgreSQL's log";
     /// PostgreSQL cannot use the configured certificate, or it expires soon.
-    PostgresCertificate = "postgres_certificate", "correct its files";
+    PostgresCertificate = "postgres_certificate", "renew or correct the certificate and its key";
     /// The data directory has no database.
     DatabaseMissing = "database_missing", "mount its disk, or replace the node";
     /// The data directory has another cluster's database.
-    DatabaseForeign = "database_foreign", "mount the right one";
+    DatabaseForeign = "database_foreign", "mount this cluster's disk";
     /// A node's database has a bad page, or a file that is too short.
     DataDamaged = "data_damaged", "rebuild that node from a healthy one";
     /// A setting makes transactions read-only.
-    DatabaseReadOnly = "database_read_only", "reset that setting";
+    DatabaseReadOnly = "database_read_only", "reset `default_transaction_read_only`";
     /// The application's role may not connect to its database.
     DatabaseClosed = "database_closed", "run the statement in the message";
     /// Transaction IDs or multixacts are running out; critical once writes fail.
@@ -174,7 +176,7 @@ problem_codes! {
     /// PostgreSQL refuses a setting.
     SettingsRejected = "settings_rejected", "correct the setting";
     /// A setting has no effect.
-    SettingIneffective = "setting_ineffective", "follow the message";
+    SettingIneffective = "setting_ineffective", "remove what overrides the setting, or run `hasup postgres restart`";
     /// Some commits do not wait for a standby.
     WeakCommitSettings = "weak_commit_settings", "reset `synchronous_commit` there";
     /// PostgreSQL admits no clients, as the access rules are not in force.
@@ -190,15 +192,15 @@ problem_codes! {
     /// A node sorts text differently than the indexes expect.
     CollationMismatch = "collation_mismatch", "use the same libraries on all nodes, or reindex";
     /// A tablespace lies outside the data directory.
-    ExternalTablespace = "external_tablespace", "follow the message";
+    ExternalTablespace = "external_tablespace", "move its tables to `pg_default`, and drop the tablespace";
     /// A file in the data directory would make base backups fail.
-    BaseBackupBlocked = "base_backup_blocked", "move it, or correct its owner";
+    BaseBackupBlocked = "base_backup_blocked", "move the file away, or correct its owner";
     /// Your own `archive_command` fails.
-    ArchiveCommandFailing = "archive_command_failing", "correct the command";
+    ArchiveCommandFailing = "archive_command_failing", "correct `archive_command`";
     /// Prepared transactions stay pending, or no more can be prepared.
-    PreparedTransactions = "prepared_transactions", "commit them or roll them back";
+    PreparedTransactions = "prepared_transactions", "commit or roll back the transactions in `pg_prepared_xacts`";
     /// A replication slot of yours is lost, unusable or not synchronized.
-    ReplicationSlot = "replication_slot", "follow the message";
+    ReplicationSlot = "replication_slot", "repair or drop the slot, or raise the limit in the message";
     /// A declared service does not run, or could not.
     DeclaredService = "declared_service", "run `hasup services` there";
     /// A declared address is not assigned, or could not be.
@@ -208,15 +210,15 @@ problem_codes! {
     /// A mirrored directory has a problem.
     DeclaredFiles = "declared_files", "run `hasup files`";
     /// `declared.toml` is not in effect.
-    DeclarationsInvalid = "declarations_invalid", "correct it, then run `systemctl reload hasup-root`";
+    DeclarationsInvalid = "declarations_invalid", "correct the file, then run `systemctl reload hasup-root`";
     /// `declared.toml` differs between the nodes.
     DeclarationsDiffer = "declarations_differ", "run `hasup config pull`";
     /// A node's `declared.toml` cannot be compared with the others.
-    DeclarationsUnchecked = "declarations_unchecked", "follow the message";
+    DeclarationsUnchecked = "declarations_unchecked", "let hasup's user read `declared.toml` there";
     /// A service was stopped manually.
     ServiceStopped = "service_stopped", "run `hasup services start`";
     /// A node has a declared address in its own network configuration.
-    AddressStatic = "address_static", "remove it from there";
+    AddressStatic = "address_static", "remove the address from the node's network configuration";
     /// A mirrored directory has no equal replica.
     FilesNotReplicated = "files_not_replicated", "run `hasup files`";
     /// The last backup failed.
@@ -234,7 +236,7 @@ problem_codes! {
     /// A node could not make backups if it were active.
     BackupNodeUnfit = "backup_node_unfit", "correct the error in the message";
     /// WAL is not archived, or too late.
-    WalArchiveBehind = "wal_archive_behind", "repair the target";
+    WalArchiveBehind = "wal_archive_behind", "repair the backup target";
     /// The archive lacks WAL.
     WalArchiveGap = "wal_archive_gap", "wait for the next full backup";
     /// The backups need a key that was never printed.
@@ -252,9 +254,9 @@ problem_codes! {
     /// Clients of a node's pool fail or wait.
     PoolFailed = "pool_failed", "run `hasup pool`";
     /// The pools could exceed `max_connections`.
-    PoolTooLarge = "pool_too_large", "raise that setting, or lower the size";
+    PoolTooLarge = "pool_too_large", "raise `max_connections`, or lower the pool's size";
     /// The pool cannot enforce an access rule, and rejects clients instead.
-    PoolRuleUnenforceable = "pool_rule_unenforceable", "remove or rewrite that rule";
+    PoolRuleUnenforceable = "pool_rule_unenforceable", "remove or rewrite the access rule";
     /// The pool's role or functions cannot be changed.
     PoolSetupFailed = "pool_setup_failed", "correct the error in the message";
     /// A system update has failed.
@@ -262,7 +264,7 @@ problem_codes! {
     /// A node has held the update lock for an hour.
     UpdateLockHeld = "update_lock_held", "if nothing runs there, run `hasup updates release`";
     /// An update or a reboot is waiting.
-    UpdatePostponed = "update_postponed", "correct what it waits for";
+    UpdatePostponed = "update_postponed", "remove the obstacle that `hasup updates` names";
     /// Some nodes update without the lock.
     UpdatesUncoordinated = "updates_uncoordinated", "run `hasup updates enable` there";
 }

@@ -281,20 +281,22 @@ fn postgres_request(command: Option<&PostgresCommand>) -> Result<NodeRequest, Cl
 fn nodes_set_request(node: &str, changes: &[String]) -> Result<NodeRequest, CliError> {
     let mut priority = None;
     let mut nofailover = None;
+    let mut zone = None;
     for change in changes {
         let bad = || {
             CliError::Usage(format!(
-                "`{change}` is not a valid change. Nothing was changed. Use priority=N or \
-                nofailover=true"
+                "`{change}` is not a valid change. Nothing was changed. Use priority=N, \
+                nofailover=true or zone=NAME"
             ))
         };
         match change.split_once('=').ok_or_else(bad)? {
             ("priority", value) => priority = Some(value.parse().map_err(|_| bad())?),
             ("nofailover", value) => nofailover = Some(value.parse().map_err(|_| bad())?),
+            ("zone", value) => zone = Some(value.to_owned()),
             _ => return Err(bad()),
         }
     }
-    Ok(NodeRequest::NodesSet { name: node.to_owned(), priority, nofailover })
+    Ok(NodeRequest::NodesSet { name: node.to_owned(), priority, nofailover, zone })
 }
 
 /// Formats an API response for the terminal.

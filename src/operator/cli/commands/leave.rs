@@ -12,6 +12,7 @@ use hasup_api::response::ApiResponse;
 use hasup_api::status::{NodeStatus, Status};
 use hasup_base::config::Address;
 use hasup_base::sys::unprivileged;
+use hasup_ha::record::Durability;
 use hasup_ha::state::NodeState;
 use hasup_http::client::{ApiClient, ApiTarget};
 use serde_json::json;
@@ -65,6 +66,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         return Err(CliError::Refused(text));
     }
     refuse_last_copy(&status)?;
+    refuse_last_node_of_second_zone(&status)?;
     // Scripts cannot be prompted, so they proceed without confirmation.
     if !yes && is_interactive() && !prompt_yes_no(&confirmation_prompt(&status))? {
         return Err(CliError::Refused(format!("{name} stays in the cluster. Nothing was done")));
@@ -178,6 +180,23 @@ fn refuse_last_copy(status: &Status) -> Result<(), CliError> {
             )
         }
     }))
+}
+
+/// Fails if `durability=two_zones` is set and all other data nodes are in one zone. The members would refuse the removal
+/// too, but only after the switchover.
+fn refuse_last_node_of_second_zone(status: &Status) -> Result<(), CliError> {
+    let name = &status.me;
+    let others = status.nodes.iter().filter(|node| node.name != *name && node.capabilities().holds_data);
+    let zones: Vec<&String> = others.filter_map(|node| node.zone.as_ref()).collect();
+    let is_in_one_zone = zones.iter().all(|zone| *zone == zones[0]);
+    if status.cluster.durability != Durability::TwoZones || status.active.as_ref() != Some(name) || !is_in_one_zone {
+        return Ok(());
+    }
+
+    Err(CliError::Refused(format!(
+        "Without {name}, all writes would wait, because the other data nodes are in one zone (durability=two_zones). \
+         Nothing was done. Add a data node in another zone first, or run `hasup options set durability=two_nodes`"
+    )))
 }
 
 /// Extends an error with the note that the node has not left and that the command can be repeated.

@@ -36,7 +36,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 #[command(group = clap::ArgGroup::new("upgrade_action").args(["major", "cancel", "finish", "roll_back"]))]
 pub struct UpgradeFlags {
     /// The new major version; example: 18. Without it, show the state of the latest upgrade
-    #[arg(value_name = "MAJOR")]
+    #[arg(value_name = "MAJOR", value_parser = parse_major)]
     major: Option<u32>,
     /// Only rehearse, and report the expected pause and all obstacles
     #[arg(long, requires = "major", conflicts_with_all = ["cancel", "finish", "roll_back", "yes"])]
@@ -63,6 +63,10 @@ pub struct UpgradeFlags {
     /// Do not ask for confirmation
     #[arg(long, requires = "upgrade_action")]
     yes: bool,
+}
+
+fn parse_major(text: &str) -> Result<u32, String> {
+    text.parse().map_err(|_| "give only the major version, such as 18".to_owned())
 }
 
 fn parse_max_pause(text: &str) -> Result<Duration, String> {
@@ -124,6 +128,9 @@ async fn upgrade(
     let is_started = before.is_running() && !before.is_check && before.to == Some(to);
 
     if flags.check || !(flags.yes || is_started) {
+        if !flags.check && before.current != Some(to) {
+            print_escaped_to_stderr("A check comes first. Nothing is upgraded until you confirm its result.")?;
+        }
         let check = start_and_follow(client, body(true), &before).await?;
         if !check.is_check {
             // The cluster already runs that version.
@@ -136,7 +143,7 @@ async fn upgrade(
             return failure_of(&check).map_or(Ok(()), Err);
         }
         print_escaped_to_stderr(&report)?;
-        confirm(&format!("Upgrade to PostgreSQL {to} now?"))?;
+        confirm(&format!("Upgrade to PostgreSQL {to}? The pause follows another rehearsal."))?;
         before = check;
     }
 
@@ -285,7 +292,8 @@ async fn roll_back(
     if outcome.is_rolled_back {
         outcome.discarded_transactions = latest.discarded_transactions;
     }
-    out.print(&outcome, &format_state(&outcome))?;
+    let unchanged = if before.is_rolled_back { "Nothing was changed.\n" } else { "" };
+    out.print(&outcome, &format!("{unchanged}{}", format_state(&outcome)))?;
     if outcome.is_rolled_back {
         return Ok(());
     }

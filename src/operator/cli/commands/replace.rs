@@ -31,9 +31,11 @@ pub(crate) async fn run(cli: &Cli, name: &str, out: OutputWriter) -> Result<(), 
         (false, true) => ("hasup", ""),
         (false, false) => ("PostgreSQL and hasup", ""),
     };
-    let join = format!("hasup join {member} --node-name {name}{flag}");
+    let zone = status.node(name).and_then(|node| node.zone.as_ref()).map(|zone| format!(" --zone {zone}"));
+    let place = if zone.is_some() { ", with that machine's own zone" } else { "" };
+    let join = format!("hasup join {member} --node-name {name}{flag}{}", zone.unwrap_or_default());
     let text = format!(
-        "{}\n\nOn the new machine, install {what}. Then run there:\n\n{join}\n\nThe command asks for this join token, which is valid \
+        "{}\n\nOn the new machine, install {what}. Then run there{place}:\n\n{join}\n\nThe command asks for this join token, which is valid \
          until {}:\n{}\n",
         cluster::format_response(&kept),
         format_unix_time(token.expires_at),

@@ -183,7 +183,7 @@ fn database_advice(info: &SalvageEntryInfo) -> Option<String> {
         true => format!("the node waits for disk space to keep its database; `hasup salvage drop {id}` gives it up"),
         false => format!("the whole database is kept in {path}"),
     };
-    Some(format!("{state}. Read it there with `hasup salvage shell {id}` or `hasup salvage dump {id}`"))
+    Some(format!("{state}. Read it there with `hasup salvage shell {id} [DATABASE]` or `hasup salvage dump {id}`"))
 }
 
 /// Formats the output of `hasup salvage list`.

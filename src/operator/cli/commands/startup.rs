@@ -16,6 +16,7 @@ use hasup_base::sys::{optional, unprivileged};
 use hasup_consul_config::{AgentCommandConfig, parse_args};
 use hasup_data_dir::init_request::{self, InitFailure, InitFailureKind, InitRequest};
 use hasup_ha::options;
+use hasup_ha::record::Durability;
 use hasup_http::client::{ApiClient, ApiTarget};
 use hasup_net::peer::join::RootTokenSuffix;
 use hasup_postgres::node_setup;
@@ -116,6 +117,13 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
         Command::Start { node, begin, adopt, stop_running, empty_unlogged, restore } => {
             let options =
                 options::parse_option_changes(&begin.options).map_err(|error| CliError::Usage(error.to_string()))?;
+            if options.get("durability").is_some_and(|value| value == options::durability_name(Durability::TwoZones)) {
+                return Err(CliError::Usage(
+                    "A new cluster has one node, so durability=two_zones would block all writes. Nothing was started. \
+                     Set it with `hasup options set` once a node in a second zone has joined"
+                        .to_owned(),
+                ));
+            }
             let mut node = node.clone();
             let folder = adopt.as_ref().map(|folder| folder.trim_end_matches('/').to_owned());
             node.postgres_data_dir = folder.or(node.postgres_data_dir);

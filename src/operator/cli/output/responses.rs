@@ -9,6 +9,7 @@ pub(crate) use hasup_api::status::format_unix_time;
 use hasup_api::status::{CheckStatus, NodeStatus, Status};
 use hasup_api::verdict::{code_of_blocked_writes, describe_servers, shown_problems};
 use hasup_api::writes_blocked::WritesBlockedReason;
+use hasup_api::zones::{ZoneStatus, describe_nodes_without_zone};
 use hasup_base::types::units::format_millis;
 use hasup_base::types::{ByteSize, escape};
 use hasup_ha::options::durability_name;
@@ -261,6 +262,7 @@ fn node_table(status: &Status) -> String {
         };
         text += &format!("{name} was excluded by a recovery. {next}; {remove}.\n");
     }
+    text += &zone_table(status);
     if let Some(age_ms) = status.stale_ms {
         text +=
             &format!("OLD: {} has not updated its status for {} s; this page is that old.\n", status.me, age_ms / 1000);
@@ -274,6 +276,18 @@ fn node_table(status: &Status) -> String {
         text += "MINORITY: this node cannot reach a majority of the voters; what it shows of other nodes may be old.\n";
     }
     text
+}
+
+/// Returns the table of the zones after an empty line, or nothing if no node has a zone.
+fn zone_table(status: &Status) -> String {
+    let row = |zone: &ZoneStatus| vec![zone.name.clone(), zone.nodes.join(", "), zone.describe_loss()];
+    let rows: Vec<_> = status.cluster.zones.iter().map(row).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+
+    let note = describe_nodes_without_zone(&status.nodes).map(|note| note + "\n").unwrap_or_default();
+    format!("\n{}{note}", format_table(&["ZONE", "NODES", "ITS LOSS WOULD MEAN"], &rows))
 }
 
 /// Rewords a diagnosis for the output of `hasup status`, which must not advise running that same command. Checks and
@@ -443,6 +457,7 @@ pub(crate) mod tests {
             postgres_failure: None,
             obstacles: None,
             held_back_on: None,
+            zone: None,
         };
         let mut status = Status::starting("n1");
         status.cluster.id = "c0ffee".to_owned();

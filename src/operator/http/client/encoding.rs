@@ -56,8 +56,12 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::Promote { node, force } => {
             call(Method::POST, "/v1/promote", Some(json!({"node": node, "force": force})))
         }
-        NodeRequest::NodesSet { name, priority, nofailover } => {
-            let body = json!({"priority": priority, "nofailover": nofailover});
+        NodeRequest::NodesSet { name, priority, nofailover, zone } => {
+            let mut body = json!({"priority": priority, "nofailover": nofailover});
+            // An earlier release refuses a field that it does not know.
+            if let Some(zone) = zone {
+                body["zone"] = json!(zone);
+            }
             call(Method::PATCH, &format!("/v1/nodes/{}", percent::encode(name)), Some(body))
         }
         NodeRequest::ModeSet { mode } => call(Method::POST, "/v1/mode", Some(json!({"mode": mode.to_string()}))),

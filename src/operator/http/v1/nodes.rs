@@ -31,7 +31,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(shut_down));
 }
 
-/// Changes a node's priority or `nofailover` mark.
+/// Changes a node's priority, `nofailover` mark or zone.
 #[utoipa::path(
     patch,
     path = "/v1/nodes/{name}",
@@ -44,9 +44,8 @@ async fn update_node(
     name: Result<ResourceName, ApiError>,
     JsonBody(body): JsonBody<NodeBody>,
 ) -> Result<Response, ApiError> {
-    Ok(node
-        .respond(NodeRequest::NodesSet { name: name?.0, priority: body.priority, nofailover: body.nofailover })
-        .await)
+    let NodeBody { priority, nofailover, zone } = body;
+    Ok(node.respond(NodeRequest::NodesSet { name: name?.0, priority, nofailover, zone }).await)
 }
 
 /// Removes a node that is not active.

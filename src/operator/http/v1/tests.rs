@@ -44,7 +44,7 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Pause { lasts: Some(Duration::from_secs(3600)) },
         NodeRequest::Resume,
         NodeRequest::Promote { node: text("n2"), force: true },
-        NodeRequest::NodesSet { name: text("n2"), priority: Some(5), nofailover: None },
+        NodeRequest::NodesSet { name: text("n2"), priority: Some(5), nofailover: None, zone: Some(text("rack1")) },
         NodeRequest::ModeSet { mode: NodeMode::HotStandby },
         NodeRequest::NodesRemove { name: text("n/2 ä") },
         NodeRequest::NodesRebuild { name: text("n/2 ä"), from: None },

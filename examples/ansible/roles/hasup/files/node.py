@@ -140,6 +140,18 @@ def wait_for_quorum(name: str, timeout: str) -> Any:
     return {}
 
 
+def depends_on_one_node_by_layout(status: Any) -> bool:
+    """Returns whether all data nodes are ready, but `two_zones` is set and only one is outside the largest zone.
+
+    Such a cluster cannot survive the loss of that node, so waiting for redundancy would never end.
+    """
+    data_nodes = [node for node in status["nodes"] if node["kind"] == "data"]
+    zones = [node.get("zone") for node in data_nodes]
+    outside_largest_zone = len(zones) - max(map(zones.count, zones), default=0)
+    is_ready = all(node.get("obstacles") == [] for node in data_nodes)
+    return bool(status["cluster"]["durability"] == "two_zones" and outside_largest_zone == 1 and is_ready)
+
+
 def wait_until_healthy(name: str, timeout: str) -> Any:
     """Waits until all nodes work, no operation runs, and a cluster of three or more can lose any node."""
 
@@ -148,7 +160,8 @@ def wait_until_healthy(name: str, timeout: str) -> Any:
         states = {node["state"] for node in status["nodes"]}
         # A rotation lasts for weeks, and conflicts with no restart.
         steps = [it["step"] for it in status.get("operations", []) if not it["kind"].endswith("_rotation")]
-        is_redundant = status["cluster"]["losses_survived"] > 0 or len(status["nodes"]) < 3
+        cannot_be_redundant = len(status["nodes"]) < 3 or depends_on_one_node_by_layout(status)
+        is_redundant = status["cluster"]["losses_survived"] > 0 or cannot_be_redundant
         is_working = "active" in states and states <= {"active", "standby", "witness"}
         if steps or status["cluster"].get("paused") or not (is_working and is_redundant):
             raise Failure(f"The cluster is not healthy: {'; '.join([describe(status), *steps])}")

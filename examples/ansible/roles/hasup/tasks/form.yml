@@ -25,7 +25,9 @@
   ansible.builtin.import_tasks: secret.yml
   vars:
     hasup_step: Start a new cluster
-    hasup_arguments: "{{ ['start', '--if-needed'] + hasup_option_words | map('regex_replace', '^', '--options=') | list }}"
+    # One node cannot commit in two zones, so that option is set once the others have joined.
+    hasup_start_options: "{{ hasup_option_words | reject('eq', 'durability=two_zones') | list }}"
+    hasup_arguments: "{{ ['start', '--if-needed'] + hasup_start_options | map('regex_replace', '^', '--options=') | list }}"
   when: hasup_members | length == 0 and inventory_hostname == hasup_hosts[0]
 
 - name: Stop what remains of a lost node

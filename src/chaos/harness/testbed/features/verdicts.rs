@@ -38,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CLOCK_ERROR: Duration = Duration::from_millis(20);
 /// The time after a step in which the cluster may still react to it, as with a failover or a base backup.
 const DISTURBANCE_TIME: Duration = Duration::from_secs(10);
+/// The time that a pool may need to serve its waiting clients, once the cluster accepts writes after a major upgrade.
+const POOL_RESUME_TIME: Duration = Duration::from_secs(5);
 /// Number of times that a short run restores.
 const RESTORES: usize = 3;
 /// A run restores [`RESTORES`] more times for each such period of its duration, up to ten times as many.
@@ -188,7 +190,19 @@ fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journa
         let excused: Vec<Interval> = without_daemon.chain(suspended.iter().copied()).collect();
         write_outages(journal, end, &excused, &faults).into_iter().map(outage)
     });
-    absences.chain(gaps).collect()
+    absences.chain(gaps.map(|outage| end_with_upgrade_pause(testbed, outage, end))).collect()
+}
+
+/// Shortens an `outage` of a pool that ends during a major upgrade. The pool's clients wait through the pause without a
+/// failed request, so nothing else shows when the cluster began to work again.
+fn end_with_upgrade_pause(testbed: &Testbed, outage: Outage, end: BootTime) -> Outage {
+    let is_upgrade =
+        |it: &&AppliedStep| it.step.fault == ChaosFault::Feature(FeatureStep::Order(Operation::MajorUpgrade));
+    let mut upgrades = testbed.applied_steps.iter().filter(is_upgrade).map(|it| extent(it, end));
+    if outage.reporter.is_some() && upgrades.any(|(from, until)| (from..=until).contains(&outage.until)) {
+        return Outage { until: outage.until.before(POOL_RESUME_TIME), ..outage };
+    }
+    outage
 }
 
 async fn check_notifications(testbed: &Testbed, end: BootTime) -> anyhow::Result<Verdict> {

@@ -127,6 +127,7 @@ pub(in crate::operations) fn leader_view(restored: [bool; 3], waited: Duration) 
         goals: OperatorGoals::default(),
         members: (1..=3).zip(restored).map(member).collect(),
         durability: Durability::TwoNodes,
+        zones: crate::zones::Zones::default(),
         raft_voters: vec![(1..=3).map(NodeId).collect()],
         raft_caught_up: (1..=3).map(NodeId).collect(),
         links: Default::default(),

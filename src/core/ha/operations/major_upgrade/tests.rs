@@ -102,6 +102,38 @@ fn upgrade_is_aborted_for_each_reason_although_all_nodes_are_ready() {
 }
 
 #[test]
+fn primary_is_not_stopped_for_a_standby_that_is_behind_with_its_replay() {
+    let prepared = (1..=3).map(|node| (NodeId(node), NodeProgress::Prepared)).collect();
+    let upgrade = MajorUpgrade { phase: UpgradePhase::Preparing, nodes: prepared, ..converted() };
+    let next_phase = |troubles: &[NodeCondition]| {
+        let mut view = leader_view([false; 3], Duration::ZERO);
+        let source = view.members.get_mut(&NodeId(1)).unwrap().report.as_mut().unwrap();
+        source.resign_reason = None;
+        source.active = Some(ActiveNodeReport {
+            generation: Generation(5),
+            record: 1,
+            leased: Generation(5),
+            is_primary: true,
+            may_open: true,
+            settled: None,
+            streaming: [2, 3].map(|node| DataMember { node: NodeId(node), incarnation: DataIncarnation(1) }).into(),
+        });
+        view.members.get_mut(&NodeId(2)).unwrap().report.as_mut().unwrap().troubles.extend(troubles);
+
+        match upgrade.next_step(&view, |_| Duration::ZERO) {
+            Some(UpgradeStep::Advance(next)) => next.phase,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    assert_eq!(next_phase(&[NodeCondition::DiskLow]), UpgradePhase::Converting);
+    for condition in [NodeCondition::ReplayStuck, NodeCondition::ReplayInterrupted, NodeCondition::ReplayBehind] {
+        let phase = next_phase(&[condition]);
+        assert!(matches!(&phase, UpgradePhase::Aborted(why) if why.contains("replay")), "{phase:?}");
+    }
+}
+
+#[test]
 fn recovery_continues_with_the_version_of_the_survivor() {
     use UpgradePhase::{Done, Promoting};
     let aborted = || UpgradePhase::Aborted(String::new());

@@ -42,6 +42,9 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
+    /// The key in [`Self::options`] for the node's own zone. The request is in format 1, so it cannot gain a field.
+    pub const ZONE_KEY: &str = "zone";
+
     /// Returns every host that the node's certificate must be valid for.
     pub fn certificate_hosts(&self) -> Vec<String> {
         let mut hosts = self.peer_addresses.clone();
@@ -217,6 +220,11 @@ pub enum JoinRefusal {
         differing.iter().map(OptionMismatch::requested_assignment).collect::<Vec<_>>().join(" ")
     )]
     OptionsDiffer { differing: Vec<OptionMismatch> },
+    /// The cluster has `durability=two_zones`, and the joining data node has no zone. Since 0.24.0.
+    #[error(
+        "the cluster has durability=two_zones, so a data node needs a zone. The node did not join. Add --zone NAME"
+    )]
+    NeedsZone,
 }
 
 /// A cluster option whose value differs from the one that the operator passed to a join.
@@ -258,6 +266,7 @@ impl JoinRefusal {
             Self::NotNow { .. } => "not_now",
             Self::BadRequest { .. } => "bad_request",
             Self::OptionsDiffer { .. } => "options_differ",
+            Self::NeedsZone => "needs_zone",
         }
     }
 }

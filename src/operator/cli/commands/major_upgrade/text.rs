@@ -62,9 +62,11 @@ pub(super) fn format_check(check: &MajorUpgradeStatus) -> String {
 
     let mut lines = vec![format!("{headline}.\n")];
     lines.extend(pause_row(check));
-    lines.push(row("way back", &describe_way_back(check)));
-    if check.next_loss_blocks_commits {
-        lines.push(row("", "until --finish, the loss of another data node blocks commits"));
+    if check.obstacles.is_empty() {
+        lines.push(row("way back", &describe_way_back(check)));
+        if check.next_loss_blocks_commits {
+            lines.push(row("", "until --finish, the loss of another data node blocks commits"));
+        }
     }
     lines.extend(format_findings(check));
     lines.join("\n")
@@ -84,7 +86,7 @@ pub(super) fn roll_back_question(status: &MajorUpgradeStatus) -> String {
     format!(
         "This returns to the database of PostgreSQL {} on {}, and discards {}.\n\
          The other data nodes keep the current database as salvage, and need the space for a base backup beside it.\n\
-         Clients are disconnected, and commits wait until the first base backup is complete.",
+         Clients outside the pool are disconnected, and commits wait until the first base backup is complete.",
         version(status.from),
         status.way_back.as_deref().unwrap_or("the held-back node"),
         describe_loss(status)
@@ -119,8 +121,7 @@ fn describe_way_back(status: &MajorUpgradeStatus) -> String {
 
 fn describe_loss(status: &MajorUpgradeStatus) -> String {
     match status.discarded_transactions {
-        // The analysis after the upgrade alone makes hundreds.
-        Some(count) => format!("all writes since the upgrade: about {count} transactions, including hasup's own"),
+        Some(count) => format!("all writes since the upgrade: at most {count} transactions, as ANALYZE counts too"),
         None => "all writes since the upgrade; their number is unknown, as no primary responds".to_owned(),
     }
 }
@@ -205,7 +206,7 @@ PostgreSQL 18 is in service.
 version         18
 current copies  2 of 3 data nodes
 way back        db3 is held back on PostgreSQL 15, and is reachable
-it would lose   all writes since the upgrade: about 40 transactions, including hasup's own
+it would lose   all writes since the upgrade: at most 40 transactions, as ANALYZE counts too
 
 Test your applications, and then run `hasup postgres upgrade --finish`. Until then, the loss of another data node blocks commits.
 `hasup postgres upgrade --roll-back` returns to PostgreSQL 15.";
