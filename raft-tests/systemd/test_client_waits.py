@@ -20,7 +20,9 @@ def declare_address(hosts, settings):
         for line in settings:
             host.run(f"sed -i '1i {line}' /etc/hasup/hasup.toml")
         host.run("systemctl stop hasup && systemctl start hasup")
-        wait_until_healthy(hosts)
+        # The cluster need not be healthy yet, as a standby that lacks the declaration is not ready to take over.
+        wait_for("all nodes", lambda: sorted(it.status()["state"] for it in hosts) == ["active", "standby", "standby"])
+    wait_until_healthy(hosts)
     active = active_host(hosts)
     wait_for("the address", lambda: VIRTUAL_IP in active.output("ip address"))
     return active
