@@ -691,6 +691,8 @@ fn slot_warnings(
     let existing = here.slots.iter().filter_map(|slot| {
         let name = &slot.name;
         let stuck = format!("the WAL receiver that uses the replication slot {name} cannot continue");
+        // Under some line prefixes, a failed login can forge a refusal, and the advice for one destroys WAL.
+        let logged = format!("according to PostgreSQL's log, {stuck}");
         let message = match (slot.logical.is_some(), slot.is_lost) {
             (true, false) => return None,
             (true, true) => format!(
@@ -709,12 +711,13 @@ fn slot_warnings(
                     let from = fork.map(|fork| segment_name(*timeline, fork, here.segment_bytes));
                     let from = from.map(|from| format!(", from {from} on")).unwrap_or_default();
                     format!(
-                        "{stuck}: it has WAL that was lost with the former active node. In its directory, delete the \
-                         files whose names begin with {files}{from}, and start it again. It then fetches the missing WAL"
+                        "{logged}: it has WAL that was lost with the former active node. If its own log agrees, delete \
+                         the files in its directory whose names begin with {files}{from}, and start it again. It then \
+                         fetches the missing WAL"
                     )
                 }
                 WalStreamRefusal::WalRemoved => format!(
-                    "{stuck}: the WAL that it needs next has been removed from this node. To continue, \
+                    "{logged}: the WAL that it needs next has been removed from this node. If its own log agrees, \
                      {NEW_BASE_BACKUP_ADVICE}"
                 ),
             },

@@ -253,7 +253,7 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
     );
     let waits = counter(status.postgres.cancelled_waits);
     if has_database {
-        page.0.register("cancelled_waits", "Commits whose wait for a standby was cancelled", waits);
+        page.0.register("cancelled_waits", "Commits whose wait for a standby was logged as cancelled", waits);
     }
     let mut text = String::new();
     encode(&mut text, &page.0)?;
