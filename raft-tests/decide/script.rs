@@ -186,6 +186,7 @@ impl Script {
             is_store_in_repair: false,
             address_claim: Default::default(),
             nofailover_nodes: Default::default(),
+            replica_source: None,
             updating_node: None,
             conditions: Default::default(),
             minority: Default::default(),

@@ -96,6 +96,7 @@ mod release_fixtures;
 mod removal;
 mod removal_guard;
 mod repeated_commands;
+mod replicas;
 mod resource_limits;
 mod restore;
 mod restore_clock;

@@ -44,6 +44,7 @@ mod postgres;
 mod raft;
 mod real_raft;
 mod regressions;
+mod replicas;
 mod rng;
 mod root;
 mod run;

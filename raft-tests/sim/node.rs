@@ -142,6 +142,7 @@ pub struct RunningJob {
 
 /// The in-memory state of a simulated daemon, which is lost when the daemon dies.
 pub struct SimDaemon {
+    pub source_chooser: hasup_ha::replica::SourceChooser,
     /// The heartbeat and lease state.
     pub core: HeartbeatState,
     /// The time at which the daemon started.
@@ -384,6 +385,7 @@ impl SimDaemon {
         alone: MinorityWritePeriod,
     ) -> Self {
         Self {
+            source_chooser: Default::default(),
             alone,
             started_at,
             superseded_by: ended_by,

@@ -12,7 +12,7 @@ use crate::rng::{MS, SECOND, Time};
 use crate::run::run_schedule;
 use crate::world::World;
 
-fn three_node_schedule(faults: Vec<(Time, Fault)>) -> Schedule {
+pub fn three_node_schedule(faults: Vec<(Time, Fault)>) -> Schedule {
     Schedule {
         kinds: vec![MemberKind::Data; 3],
         members: 3,

@@ -282,7 +282,7 @@ async fn start_node(
         last_failure: LastExit::load_error(&config.data_dir),
         me: identity.node_id,
         name: config.node_name.clone(),
-        kind: if config.is_witness { MemberKind::Witness } else { MemberKind::Data },
+        kind: configured_kind(config),
         has_database: config.has_database,
         mode: config.mode,
         zone: config.zone.clone(),
@@ -413,6 +413,17 @@ fn require_same_kind_of_cluster(config: &NodeConfig, identity: &SavedNodeIdentit
         identity.no_postgres
     );
     Ok(())
+}
+
+/// Returns the kind with which a node joins. Its member record later says whether it is a data node or a replica.
+fn configured_kind(config: &NodeConfig) -> MemberKind {
+    if config.is_witness {
+        MemberKind::Witness
+    } else if config.mode == hasup_base::types::NodeMode::Replica {
+        MemberKind::Replica
+    } else {
+        MemberKind::Data
+    }
 }
 
 /// Returns the PostgreSQL port for this node's member record.

@@ -12,6 +12,7 @@ pub(crate) mod planned_switchover;
 pub(crate) mod postgres;
 mod postgres_tls;
 mod rebuild;
+mod replica;
 pub(crate) mod restart;
 mod salvage;
 pub(crate) mod secret_rotation;
@@ -45,7 +46,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::ca::import_ca;
-use self::mode::{change_node_mode, set_failover_preferences};
+use self::mode::change_node_mode;
 use self::pause::{pause_cluster, resume_automatic_failover};
 use self::planned_switchover::SwitchoverScheduler;
 use self::postgres::PostgresAdmin;
@@ -356,6 +357,7 @@ impl ApiRequestDispatcher {
         if matches!(
             request,
             NodeRequest::NodesRemove { .. }
+                | NodeRequest::NodesSet { replica: Some(true), .. }
                 | NodeRequest::NodesReplace { .. }
                 | NodeRequest::TerminatedRemove { .. }
                 | NodeRequest::Leave
@@ -381,8 +383,8 @@ impl ApiRequestDispatcher {
             NodeRequest::Promote { node, force } => self.handle_promote_request(node, force).await,
             NodeRequest::Pause { lasts } => pause_cluster(&self.cluster, lasts).await,
             NodeRequest::Resume => resume_automatic_failover(&self.cluster).await,
-            NodeRequest::NodesSet { name, priority, nofailover, zone } => {
-                self.change_node(&name, priority, nofailover, zone.as_deref()).await
+            NodeRequest::NodesSet { name, priority, nofailover, zone, replica } => {
+                self.change_node(&name, priority, nofailover, zone.as_deref(), replica).await
             }
             NodeRequest::ModeSet { mode } => change_node_mode(&self.cluster, &self.switchovers, mode).await,
             NodeRequest::NodesRemove { name } => remove_member(&self.cluster, &name, RemovalCause::Operator).await,
@@ -547,24 +549,28 @@ impl ApiRequestDispatcher {
         self.switchovers.perform_switchover(Some(node), SwitchoverRequirement::All).await
     }
 
-    /// Changes the given marks of the node `name`. The zone comes first, as only that change can be refused.
+    /// Changes the given marks of the node `name`. The changes that can be refused come first.
     async fn change_node(
         &self,
         name: &str,
         priority: Option<u32>,
         nofailover: Option<bool>,
         zone: Option<&str>,
+        replica: Option<bool>,
     ) -> ApiResult {
-        let Some(zone) = zone else { return set_failover_preferences(&self.cluster, name, priority, nofailover).await };
-        let (mut changed, mut message) = zone::set_zone(&self.cluster, name, zone).await?;
-
-        if priority.is_some() || nofailover.is_some() {
-            let (has_changed, more) =
-                mode::store_failover_preferences(&self.cluster, name, priority, nofailover).await?;
-            changed |= has_changed;
-            message = format!("{message}. {more}");
+        let mut outcomes = Vec::new();
+        if let Some(zone) = zone {
+            outcomes.push(zone::set_zone(&self.cluster, name, zone).await?);
         }
-        Ok(ActionResponse::outcome(changed, message))
+        if let Some(is_replica) = replica {
+            outcomes.push(replica::set_replica(&self.cluster, name, is_replica).await?);
+        }
+        if priority.is_some() || nofailover.is_some() || outcomes.is_empty() {
+            outcomes.push(mode::store_failover_preferences(&self.cluster, name, priority, nofailover).await?);
+        }
+
+        let (changes, messages): (Vec<bool>, Vec<String>) = outcomes.into_iter().unzip();
+        Ok(ActionResponse::outcome(changes.contains(&true), messages.join(". ")))
     }
 
     async fn set_cluster_options(&self, changes: &BTreeMap<String, String>) -> Result<OptionsChange, ApiError> {

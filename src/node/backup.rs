@@ -106,7 +106,7 @@ impl BackupParts {
 
     /// Spawns the group's tasks. They are idle until backups are enabled.
     pub(crate) fn spawn_tasks(self: &Arc<Self>, tasks: &Tasks) {
-        if !self.cluster.local_node.holds_data() {
+        if !self.cluster.local_node.holds_database() {
             return;
         }
         tasks.spawn("backup target", probe::monitor_target(Arc::clone(&self.cluster), Arc::clone(&self.target)));

@@ -29,6 +29,7 @@ pub(crate) mod problem_source;
 pub(crate) mod receivers;
 pub(crate) mod removal;
 pub(crate) mod replacement;
+pub(crate) mod replicas;
 pub(crate) mod resolver;
 pub(crate) mod sched_priority;
 pub(crate) mod secret;
@@ -293,7 +294,13 @@ impl Cluster {
         pulses.peers.get(&node).filter(|peer| peer.is_recently_reachable(boot_now())).map(|peer| peer.report.clone())
     }
 
-    /// Returns the readiness of the data node `node`, from its current heartbeats and what this node sees of it.
+    /// Returns whether `member` is a data node or a reachable replica. No change has to wait for a lost replica.
+    pub(crate) fn is_database_expected(&self, member: &Member) -> bool {
+        let capabilities = member.capabilities();
+        capabilities.holds_data || (capabilities.is_replica() && self.current_heartbeat_report(member.id).is_some())
+    }
+
+    /// Returns the readiness of the data node or replica `node`, from its current heartbeats and what this node sees of it.
     pub(crate) fn readiness_of(&self, node: NodeId) -> Readiness {
         let state = self.store.state();
         let active = state.assignment.as_ref().map(|record| record.value.node).filter(|active| *active != node);
@@ -327,7 +334,7 @@ impl Cluster {
         ProtocolTiming::from_options(&self.store.state().options)
     }
 
-    /// Returns the names of all data nodes except this one. Witnesses are left out.
+    /// Returns the names of all data nodes except this one. Witnesses and replicas are left out.
     pub(crate) fn other_data_node_names(&self, state: &ReplicatedState) -> Vec<NodeName> {
         let others =
             state.members.values().filter(|member| member.id != self.local_node.me && member.capabilities().holds_data);
@@ -415,11 +422,11 @@ impl Cluster {
     }
 }
 
-/// The identity and static configuration of the local node. Nothing in it changes while the daemon runs.
+/// The identity and static configuration of the local node. Only its kind changes while the daemon runs.
 pub(crate) struct LocalNode {
     pub(crate) me: NodeId,
     pub(crate) name: NodeName,
-    pub(crate) kind: MemberKind,
+    pub(crate) kind: Mutex<MemberKind>,
     /// Whether the cluster runs PostgreSQL.
     pub(crate) has_database: bool,
     /// Whether the node is a server of `hasup agent`. Such members have no API port: their `api_address` is their LAN
@@ -440,9 +447,32 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Returns whether this node is meant to hold the cluster's data.
+    /// Returns whether this node is a data node now. An operator can turn it into a replica, and back.
     pub(crate) fn holds_data(&self) -> bool {
-        Capabilities::unmarked(self.kind).holds_data
+        self.capabilities().holds_data
+    }
+
+    /// Returns whether this node is meant to hold the database, if the cluster has one. That never changes.
+    pub(crate) fn holds_database(&self) -> bool {
+        self.capabilities().holds_database
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        self.capabilities().is_replica()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::unmarked(*self.kind.lock())
+    }
+
+    /// Takes from this node's member record in `state` whether it is a data node or a replica, and returns its kind.
+    pub(crate) fn update_kind(&self, state: &ReplicatedState) -> MemberKind {
+        let recorded = state.members.get(&self.me).filter(|member| member.capabilities().holds_database);
+        let mut kind = self.kind.lock();
+        if let Some(member) = recorded.filter(|_| Capabilities::unmarked(*kind).holds_database) {
+            *kind = member.kind;
+        }
+        *kind
     }
 }
 

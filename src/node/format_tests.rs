@@ -119,6 +119,7 @@ fn formats_are_unchanged() {
         .json::<AliveMarker>("alive marker")
         .json::<UpdateRecord>("update lock")
         .json::<hasup_ha::zones::Zones>("zones")
+        .json::<crate::cluster::replicas::FutureReplicas>("future replicas")
         .json::<PoolSettings>("pool settings")
         .json::<PoolReports>("pool reports")
         .json::<PoolRules>("pool rules")

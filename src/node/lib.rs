@@ -359,7 +359,7 @@ impl Node {
         let local_node = LocalNode {
             me: parts.me,
             name: parts.name,
-            kind: parts.kind,
+            kind: parking_lot::Mutex::new(parts.kind),
             has_database: parts.has_database,
             is_agent: parts.agent.is_some(),
             cluster_id: parts.cluster_id,
@@ -372,6 +372,7 @@ impl Node {
             start: early.start,
             started_at: boot_now(),
         };
+        local_node.update_kind(&store.state());
         let resources = ClusterResources {
             secret: NodeSecret::new(&local_node.data_dir, parts.keyring, parts.keys),
             consensus: parts.consensus,
@@ -736,7 +737,7 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
     );
     tasks.spawn("password", Arc::clone(&database.app_password).maintain_password_files());
     tasks.spawn("postgres tls", Arc::clone(&database.tls).run());
-    if cluster.local_node.holds_data() {
+    if cluster.local_node.holds_database() {
         tasks.spawn(
             "slots",
             database::slots::maintain_physical_slots(

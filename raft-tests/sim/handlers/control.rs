@@ -130,6 +130,9 @@ pub fn observe(world: &mut World, node: usize, token: u64) {
     let alone = minority_writes::minority_view(world, node);
     let mut view = Box::new(NodeView { minority: alone, ..node_view(world, node) });
     super::data_switch::restrict_view(world, node, &mut view);
+    if let Some(daemon) = &mut world.nodes[node].daemon {
+        view.replica_source = daemon.source_chooser.choose(&view, &world.zones);
+    }
     let epoch = world.nodes[node].daemon_epoch;
     let delay = if world.rng.chance(20) { world.rng.millis(5, 150) } else { world.rng.micros(200, 2_500) };
     world.schedule_after(delay, Event::Decide { node, epoch, view });
@@ -251,6 +254,7 @@ fn node_view(world: &World, node: usize) -> NodeView {
         now: world.boot_time(node),
         me: host.id,
         kind: host.kind,
+        replica_source: None,
         timing: daemon.timing.clone(),
         mutations: world.rules,
         record: daemon.record.clone(),

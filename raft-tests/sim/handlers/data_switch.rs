@@ -7,7 +7,6 @@ use hasup_ha::operations::data_switch::SwitchRules;
 use hasup_ha::operations::in_place::{InPlaceRestore, RestorePhase};
 use hasup_ha::operations::major_upgrade::SwitchAction;
 use hasup_ha::persistent_state::DataState;
-use hasup_ha::record::MemberKind;
 use hasup_ha::view::{ClusterView, NodeView, PostgresJob};
 
 use super::{in_place, major_upgrade, operations, postgres, steps};
@@ -24,7 +23,7 @@ pub fn restrict_view(world: &mut World, node: usize, view: &mut NodeView) {
     let state = Rc::clone(&world.raft.log[world.nodes[node].applied]);
     let restore = state.operations.restore.as_ref().map(InPlaceRestore::switch);
     let upgrade = state.operations.upgrade.as_ref();
-    if view.kind != MemberKind::Data || (restore.is_none() && upgrade.is_none()) {
+    if !view.holds_database() || (restore.is_none() && upgrade.is_none()) {
         return;
     }
 

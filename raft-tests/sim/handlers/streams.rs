@@ -1,7 +1,7 @@
 //! The simulated replication connections between PostgreSQL servers: admission, the flow of WAL, and how each end
 //! notices that the other is gone.
 
-use hasup_ha::record::DataMember;
+use hasup_ha::record::{DataMember, MemberKind};
 
 use super::control;
 use super::postgres;
@@ -42,10 +42,13 @@ pub fn connect(world: &mut World, node: usize) {
     let is_reachable = world.can_reach(node, primary) && world.can_reach(primary, node);
     let sender = &world.nodes[primary].pg;
     let has_slot = |stream: &ReplicationStream| stream.primary == primary && stream.standby == node && stream.sender;
-    let is_busy = world.streams_through_slots() && world.streams.iter().any(has_slot);
+    // A replica's connection is like that of a fetch: it may go to a standby, and no commit waits for it.
+    let is_replica = world.nodes[node].kind == MemberKind::Replica;
+    let is_fetch = pg.is_fetching || is_replica;
+    let is_busy = !is_replica && world.streams_through_slots() && world.streams.iter().any(has_slot);
     let is_let_in = is_reachable
         && world.nodes[primary].frozen.is_none()
-        && (sender.is_primary() || (pg.is_fetching && sender.can_serve_fetch()))
+        && (sender.is_primary() || (is_fetch && sender.can_serve_fetch()))
         && sender.admits_standbys
         && !is_busy
         && world.has_same_database(node, primary)
@@ -56,7 +59,7 @@ pub fn connect(world: &mut World, node: usize) {
         return;
     }
     let member = DataMember { node: world.nodes[node].id, incarnation: world.nodes[node].disk.durable.incarnation };
-    let (counts, k) = if pg.is_fetching { (false, 1) } else { sync_membership(&sender.sync_names, &member) };
+    let (counts, k) = if is_fetch { (false, 1) } else { sync_membership(&sender.sync_names, &member) };
     let stream = ReplicationStream {
         primary,
         primary_epoch: sender.epoch,
@@ -64,7 +67,7 @@ pub fn connect(world: &mut World, node: usize) {
         standby_epoch: pg.epoch,
         member,
         generation: followed.generation,
-        is_fetch: pg.is_fetching,
+        is_fetch,
         history: sender.wal.clone(),
         flushed: None,
         sent: pg.wal.end(),

@@ -84,7 +84,7 @@ pub fn check_assignment(world: &mut World, old: &ClusterState, new: &ClusterStat
 /// not stream under that generation.
 pub fn check_fetch(world: &mut World, stream: usize) {
     let stream = &world.streams[stream];
-    if !stream.is_fetch {
+    if !stream.is_fetch || world.nodes[stream.standby].kind == hasup_ha::record::MemberKind::Replica {
         return;
     }
     let generation = stream.generation;

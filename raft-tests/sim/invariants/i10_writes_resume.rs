@@ -64,7 +64,7 @@ fn convergence_problem(world: &World) -> Option<String> {
                 host.disk.durable.barred, record.generation
             ));
         }
-        if info.kind != MemberKind::Data {
+        if info.kind == MemberKind::Witness {
             continue;
         }
         if host.disk.durable.data != DataState::Intact {
@@ -82,6 +82,11 @@ fn convergence_problem(world: &World) -> Option<String> {
         } else if node == active {
             if host.pg.run != ServerState::Primary {
                 return Some(format!("node {id} is active but not a primary"));
+            }
+        } else if info.kind == MemberKind::Replica {
+            let is_current = host.pg.receiver.is_some_and(|stream| world.streams[stream].has_caught_up());
+            if !is_current || !host.pg.wal.is_prefix_of(&world.nodes[active].pg.wal) {
+                return Some(format!("the replica {id} does not stream the WAL of node {}", record.node));
             }
         } else if host.pg.receiver.is_none_or(|stream| world.streams[stream].primary != active) {
             return Some(format!("node {id} does not stream from node {}", record.node));
@@ -102,7 +107,7 @@ fn convergence_problem(world: &World) -> Option<String> {
 }
 
 fn expected_voters(world: &World) -> usize {
-    let members = world.raft.newest().members.len();
+    let members = world.raft.newest().members.values().filter(|info| info.kind != MemberKind::Replica).count();
     if world.allows_even_voters {
         return members;
     }

@@ -227,6 +227,8 @@ gates! {
     Zones = [0, 24, 0],
     /// The option `max_read_lag`. An older member would ignore it, and its heartbeats do not carry the age of its data.
     ReadLag = [0, 24, 0],
+    /// Replicas. An older member cannot decode their member records.
+    Replicas = [0, 24, 0],
 }
 
 impl Gate {

@@ -147,7 +147,7 @@ pub fn require_fit_as_first_node(config: &NodeConfig) -> anyhow::Result<()> {
     if config.is_witness {
         anyhow::bail!("the first node of a cluster becomes active and cannot be a witness. Nothing was started");
     }
-    if matches!(config.mode, NodeMode::Standby | NodeMode::HotStandby | NodeMode::HotBackup) {
+    if matches!(config.mode, NodeMode::Standby | NodeMode::HotStandby | NodeMode::HotBackup | NodeMode::Replica) {
         anyhow::bail!(
             "the first node of a cluster becomes active and cannot begin as a standby (mode = {}). Nothing was started. Start it \
              without that mode; further nodes can join with it",

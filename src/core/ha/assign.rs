@@ -659,8 +659,9 @@ impl LeaderPlanner<'_> {
     /// Without a database, every data node that has ended the generation and its services counts, and all have the same
     /// position (L31).
     fn position_reports(&self) -> BTreeMap<NodeId, PositionReport> {
-        let answer = |(node, _, report): (NodeId, &MemberView, &NodeReport)| {
-            let data = report.data.filter(|data| data.is_intact)?;
+        let answer = |(node, member, report): (NodeId, &MemberView, &NodeReport)| {
+            // The WAL of a replica counts for nothing (L37).
+            let data = report.data.filter(|data| data.is_intact && member.capabilities().holds_data)?;
             let position = match self.view.has_database {
                 true => data.stated.filter(|stated| stated.under >= self.a.generation)?.position,
                 false => {

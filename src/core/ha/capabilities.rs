@@ -8,8 +8,10 @@ use crate::record::MemberKind;
 /// The jobs that a member is meant for, derived from its stored kind and marks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The member holds the database, if the cluster has one, and the mirrored directories.
+    /// The member holds a copy that the cluster relies on: of the database, if there is one, and of mirrored directories.
     pub holds_data: bool,
+    /// The member runs PostgreSQL, if the cluster has a database.
+    pub holds_database: bool,
     /// The member may be a Raft voter and grant leases.
     pub votes: bool,
     /// The member may be a synchronous standby.
@@ -26,6 +28,7 @@ impl Capabilities {
         match kind {
             MemberKind::Data => Self {
                 holds_data: true,
+                holds_database: true,
                 votes: true,
                 confirms_commits: true,
                 may_become_active: !nofailover,
@@ -33,12 +36,26 @@ impl Capabilities {
             },
             MemberKind::Witness => Self {
                 holds_data: false,
+                holds_database: false,
                 votes: true,
                 confirms_commits: false,
                 may_become_active: false,
                 serves_reads: false,
             },
+            MemberKind::Replica => Self {
+                holds_data: false,
+                holds_database: true,
+                votes: false,
+                confirms_commits: false,
+                may_become_active: false,
+                serves_reads: true,
+            },
         }
+    }
+
+    /// Returns whether the member has a database on which nothing else in the cluster relies (L37).
+    pub fn is_replica(self) -> bool {
+        self.holds_database && !self.holds_data
     }
 
     /// Returns the capabilities of a member of `kind` that has no marks.

@@ -16,6 +16,7 @@ use super::heartbeat::{ActiveNodeReport, DataReport, FinalWalPosition, LeaseInte
 use super::persistent_state::DataState;
 use super::plan::{NodePlan, NodeWaitReason, Step};
 use super::record::ResignReason;
+use super::replica::ReplicaReport;
 use super::state::NodeState;
 use super::view::HeldRole;
 use super::view::{MembershipStatus, NodeView, PostgresJob, RecordedAddressStatus};
@@ -51,7 +52,7 @@ pub fn decide(view: &NodeView) -> NodePlan {
     }
     match &view.record {
         None => {
-            draft.state = if !view.holds_data() { NodeState::Witness } else { NodeState::Empty };
+            draft.state = if !view.holds_database() { NodeState::Witness } else { NodeState::Empty };
             draft.add_wait_reason(NodeWaitReason::FirstAssignment);
         }
         Some(record) => {
@@ -157,7 +158,7 @@ impl<'a> PlanBuilder<'a> {
     fn finish(self) -> NodePlan {
         let view = self.view;
         let durable = &view.persistent;
-        let holds_data = view.holds_data() && durable.data != DataState::Empty;
+        let holds_data = view.holds_database() && durable.data != DataState::Empty;
         let is_intact = self.has_intact_data();
         let reports_position = self.reports_position();
         let data = holds_data.then(|| DataReport {
@@ -181,6 +182,9 @@ impl<'a> PlanBuilder<'a> {
             grants: self.grants.map_or(Generation(0), |(_, generation)| generation),
             troubles: view.conditions.clone(),
             is_fit: is_intact && can_become_active(view) && reports_position,
+            replica: view.is_replica().then(|| ReplicaReport {
+                source: view.postgres.follows.filter(|_| view.postgres.is_streaming).map(|followed| followed.node),
+            }),
         };
         let stance = LeaseIntent {
             requests: self.requested_lease,
@@ -231,7 +235,8 @@ fn reported_resign_reason(view: &NodeView) -> Option<ResignReason> {
 /// Returns whether this node can become active, as far as its local state and a cluster pause are concerned.
 fn can_become_active(view: &NodeView) -> bool {
     let is_own = view.record.as_ref().is_none_or(|record| record.assignment.node == view.me);
-    let may_have_role = view.goals.pause.is_none() || (is_own && !view.is_stopped_during_pause());
+    let may_have_role =
+        !view.is_replica() && (view.goals.pause.is_none() || (is_own && !view.is_stopped_during_pause()));
     !view.is_stopping && !view.is_store_in_repair && (view.guard.is_present || !view.has_database()) && may_have_role
 }
 

@@ -23,6 +23,7 @@ use super::epoch::{EpochContext, EpochDetails, EpochNotice, EpochOrigin, EpochTr
 use super::freshness::{Freshness, FreshnessReport};
 use super::quorum::{majority_of, majority_of_every};
 use super::record::{DataMember, ResignReason, SyncStandbySet, deserialize_resign_reason};
+use super::replica::ReplicaReport;
 use super::state::{self, NodeState};
 use super::timing::ProtocolTiming;
 
@@ -67,6 +68,9 @@ pub struct Heartbeat {
     /// The age of the sender's data, if it knows that. Since 0.24.0.
     #[serde(default)]
     pub freshness: Option<FreshnessReport>,
+    /// The [`NodeReport::replica`] of [`Self::report`], which is nested and so can get no new field. Since 0.24.0.
+    #[serde(default)]
+    pub replica: Option<ReplicaReport>,
 }
 
 /// The generation and duration of a requested or granted lease. The duration runs from the send time of the request
@@ -131,6 +135,9 @@ pub struct NodeReport {
     /// The problems of the node's machine, without those that this release does not know.
     #[serde(deserialize_with = "condition::deserialize_conditions")]
     pub troubles: BTreeSet<NodeCondition>,
+    /// The source of a replica, or `None` for any other node. It is sent in [`Heartbeat::replica`].
+    #[serde(skip)]
+    pub replica: Option<ReplicaReport>,
 }
 
 impl NodeReport {
@@ -468,7 +475,8 @@ impl HeartbeatState {
     }
 
     /// Processes a received heartbeat whose sender the transport has authenticated as `from`.
-    pub fn receive(&mut self, now: BootTime, from: NodeId, datagram: Heartbeat) -> HeartbeatOutcome {
+    pub fn receive(&mut self, now: BootTime, from: NodeId, mut datagram: Heartbeat) -> HeartbeatOutcome {
+        datagram.report.replica = datagram.replica;
         let mut received = HeartbeatOutcome::default();
         let (own, changes) = (self.epochs.own(), self.epochs.change_count());
         let notice = EpochNotice { epoch: datagram.cluster_generation, details: datagram.epoch_details };
@@ -663,6 +671,7 @@ impl HeartbeatState {
             epoch_details: own.details,
             quorum_age: self.quorum_age(now),
             freshness: self.freshness.map(|own| own.report(now)),
+            replica: report.replica,
             from: self.me,
             boot: self.boot,
             incarnation: self.incarnation,

@@ -39,6 +39,7 @@ pub mod persistent_state;
 pub mod quorum;
 pub mod readiness;
 pub mod recovery;
+pub mod replica;
 pub mod state;
 pub mod suitability;
 pub mod switchover;

@@ -161,6 +161,9 @@ impl Readiness {
         // A node without its data neither runs nor streams, so only the first of these obstacles is named.
         let of_replication = if !report.has_usable_data() {
             Some(Obstacle::DataIncomplete)
+        } else if let Some(replica) = report.replica {
+            // A replica's job is to serve reads, and the active node does not list it.
+            replica.source.is_none().then_some(Obstacle::NotStreaming)
         } else if observations.is_streaming == Some(false) {
             Some(Obstacle::NotStreaming)
         } else {

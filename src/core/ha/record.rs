@@ -335,7 +335,7 @@ impl fmt::Display for ResignReason {
     }
 }
 
-/// The kind of a cluster member: a data node or a witness.
+/// The kind of a cluster member: a data node, a witness or a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberKind {
@@ -344,6 +344,8 @@ pub enum MemberKind {
     Data,
     /// A member that votes but runs no PostgreSQL.
     Witness,
+    /// A member that only serves reads (L37). Since 0.24.0.
+    Replica,
 }
 
 /// The PostgreSQL port of every member of a cluster without PostgreSQL.
@@ -383,7 +385,7 @@ impl Member {
 
     /// Returns whether the member runs a PostgreSQL server.
     pub fn runs_postgres(&self) -> bool {
-        self.capabilities().holds_data && self.postgres_port != NO_POSTGRES_PORT
+        self.capabilities().holds_database && self.postgres_port != NO_POSTGRES_PORT
     }
 
     /// Returns whether the member's release supports `gate`.

@@ -48,7 +48,7 @@ pub struct RecoveryView<'a> {
     pub heartbeats: &'a HeartbeatView,
     /// The state of the node's data directory, or `None` on a witness.
     pub data: Option<DataState>,
-    /// The node's end of WAL.
+    /// The node's end of WAL. `None` on a replica, so that any data node that responds is preferred (L37).
     pub position: Option<WalPosition>,
     /// Whether the operator overrides [`RecoveryBlocker::Superseded`].
     pub is_forced: bool,
@@ -93,7 +93,10 @@ impl RecoveryView<'_> {
             return Some(RecoveryBlocker::DataIncomplete);
         }
         let rank = |at: WalPosition| (at.timeline, at.lsn);
-        let end = |node| self.heartbeats.peers.get(&node)?.report.data.filter(|data| data.is_intact)?.position;
+        let end = |node| {
+            let report = &self.heartbeats.peers.get(&node)?.report;
+            report.data.filter(|data| data.is_intact && report.replica.is_none())?.position
+        };
         let mut answering = self.members.iter().copied().filter(|node| *node != self.me && self.is_reachable(*node));
         answering.find(|node| end(*node).map(rank) > self.position.map(rank)).map(RecoveryBlocker::PeerAhead)
     }

@@ -32,6 +32,9 @@ pub enum Suitability {
 impl Suitability {
     /// Ranks a node by its `report`. A node that holds the update lock is about to be restarted.
     pub fn of_report(report: &NodeReport, is_updating: bool) -> Self {
+        if report.replica.is_some() {
+            return Self::CannotServe;
+        }
         Self::of_obstacles(Readiness::of_report(report).obstacles(), is_updating)
     }
 

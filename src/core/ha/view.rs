@@ -32,8 +32,9 @@ pub struct NodeView {
     pub now: BootTime,
     /// This node's ID.
     pub me: NodeId,
-    /// Whether this node is a data node or a witness.
     pub kind: MemberKind,
+    /// On a replica, the node to stream from, as its [`SourceChooser`](super::replica::SourceChooser) has chosen it.
+    pub replica_source: Option<NodeId>,
     /// The protocol's timeouts and intervals.
     pub timing: ProtocolTiming,
     /// The deliberate bug that a test has enabled, if any.
@@ -150,9 +151,13 @@ pub struct MinorityView {
 }
 
 impl NodeView {
-    /// Returns whether this node is meant to hold the cluster's data.
-    pub fn holds_data(&self) -> bool {
-        Capabilities::unmarked(self.kind).holds_data
+    /// Returns whether this node is meant to hold the database, if the cluster has one. Only a witness is not.
+    pub fn holds_database(&self) -> bool {
+        Capabilities::unmarked(self.kind).holds_database
+    }
+
+    pub fn is_replica(&self) -> bool {
+        Capabilities::unmarked(self.kind).is_replica()
     }
 
     /// Returns whether the cluster runs PostgreSQL.
@@ -179,7 +184,7 @@ impl NodeView {
         let ended_with_role = had_role
             && !matches!(self.persistent.resign_reason, Some(PostgresCrashed | PostgresFailed | PostgresShutDown));
         self.goals.pause.is_some()
-            && self.holds_data()
+            && self.holds_database()
             && self.persistent.data == DataState::Intact
             && has_ended
             && self.running_job().is_none()
@@ -443,7 +448,6 @@ pub struct ClusterView {
 /// The Raft leader's view of one member, as input for assignment decisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberView {
-    /// Whether the member is a data node or a witness.
     pub kind: MemberKind,
     /// The tie-breaker among failover candidates. Higher wins.
     pub priority: u32,

@@ -10,7 +10,7 @@ use rustix::process::Pid;
 use tokio::time::{Instant, sleep};
 
 use crate::client::PgSession;
-use crate::config::settings::REPLICATION_ROLE;
+use crate::config::settings::{FETCH_ROLE, REPLICA_NAME_PREFIX, REPLICATION_ROLE};
 use crate::control::terminate_replay_blockers_query;
 use crate::{PgError, Postgres, client_socket};
 
@@ -24,6 +24,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The silence after which a consumer counts as stalled. Consumers usually report every 10 s, and PostgreSQL asks
 /// them after 5 s. Disconnecting one that works could cost it its slot up to PostgreSQL 16.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
+/// The time that a replica's WAL sender gets to exit, and the number of signals. Both lengthen the write gap.
+const REPLICA_EXIT_DELAY: Duration = Duration::from_millis(5);
+const REPLICA_SIGNALS_MAX: u32 = 5;
 /// The number of idle sessions from which closing them first pays off. Each adds about a millisecond to a shutdown.
 const MANY_IDLE_SESSIONS: u32 = 50;
 /// The number of idle sessions that exit at once, so that the sessions in use keep getting CPU time.
@@ -110,10 +113,32 @@ impl WalSenderWatch {
     }
 }
 
+/// Disconnects the replicas that stream from this primary, whose shutdown would wait until the slowest has all WAL.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn disconnect_replicas(postgres: &Postgres) -> Result<(), PgError> {
+    // A sender whose replica has stopped reading blocks in sending its error message, until the next signal.
+    let terminate = format!(
+        "select pg_terminate_backend(pid) from pg_stat_replication \
+         where usename = '{FETCH_ROLE}' and starts_with(application_name, '{REPLICA_NAME_PREFIX}')"
+    );
+    let signal_until_gone = async |session: &mut PgSession, limit| {
+        for _ in 0..REPLICA_SIGNALS_MAX {
+            if session.query("disconnect its replicas", &terminate, limit).await?.is_empty() {
+                break;
+            }
+            sleep(REPLICA_EXIT_DELAY).await;
+        }
+        Ok(())
+    };
+    postgres.with_persistent_session(QUERY_TIMEOUT, signal_until_gone).await
+}
+
 async fn list_wal_senders(session: &mut PgSession) -> Result<BTreeMap<i32, WalSender>, PgError> {
     // hasup's base backups stream WAL under the same role as the standbys, and are left alone.
     let sql = format!(
-        "select pid, reply_time, usename = '{REPLICATION_ROLE}' from pg_stat_replication \
+        "select pid, reply_time, usename in ('{REPLICATION_ROLE}', '{FETCH_ROLE}') from pg_stat_replication \
          where state in ('streaming', 'catchup') \
            and (usename <> '{REPLICATION_ROLE}' or application_name ~ '^n[0-9]+_i[0-9]+$')"
     );

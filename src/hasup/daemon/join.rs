@@ -11,7 +11,7 @@ use hasup_base::config::{NodeConfig, Secret};
 use hasup_base::types::ClusterEpoch;
 use hasup_data_dir::identity::{KnownPeer, SavedNodeIdentity};
 use hasup_data_dir::rejoin::rejoin_keeps_database;
-use hasup_ha::record::{Member, MemberKind};
+use hasup_ha::record::Member;
 use hasup_net::peer::join::{
     JoinError, JoinGrant, JoinRefusal, JoinRequest, JoinTokenText, ProbeKey, join as ask, serve_dial_back_probes,
 };
@@ -57,7 +57,7 @@ pub(super) async fn join(
     let mut request = JoinRequest {
         token: token.proof(),
         name: config.node_name.clone(),
-        kind: if config.is_witness { MemberKind::Witness } else { MemberKind::Data },
+        kind: super::configured_kind(config),
         csr: keys.csr().context("create a certificate signing request")?,
         pulse_key: keys.heartbeat_public_key(),
         peer_addresses: config.peer.advertise.iter().map(ToString::to_string).collect(),

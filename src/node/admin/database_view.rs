@@ -55,7 +55,7 @@ pub(super) async fn report_activity(
                 .ok_or_else(|| unavailable("No node is active. Name the node whose database to show".to_owned()))?
         }
     };
-    if !member.capabilities().holds_data {
+    if !member.capabilities().holds_database {
         return Err(refusal_error(format!("{} is a witness and holds no database. Name a data node", member.name)));
     }
     require_not_held_back(&state, member.id, "it has no activity to show")?;
@@ -110,7 +110,7 @@ pub(super) async fn merge_logs_with_postgres(cluster: &Cluster, database: &Local
     let state = cluster.store.state();
     let from_ms = since.saturating_mul(1000);
     let data_nodes: Vec<NodeId> =
-        state.members.values().filter(|member| member.capabilities().holds_data).map(|member| member.id).collect();
+        state.members.values().filter(|member| member.capabilities().holds_database).map(|member| member.id).collect();
 
     let fetches = data_nodes.into_iter().map(|node| fetch_log(cluster, database, node, from_ms));
     let (mut merged, logs) = tokio::join!(merge_node_logs(cluster, since), join_all(fetches));

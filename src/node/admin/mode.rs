@@ -31,6 +31,9 @@ fn failover_preferences_for_mode(mode: NodeMode, me: NodeId, state: &ReplicatedS
     let Some(own) = state.members.get(&me) else { return Err("This node is not a member".to_owned()) };
     let others = || state.members.values().map(|member| &**member).filter(|member: &&Member| member.id != me);
     match mode {
+        _ if own.capabilities().is_replica() => {
+            Err(format!("{0} is a replica. `hasup nodes set {0} replica=false` makes it a data node", own.name))
+        }
         _ if !own.capabilities().holds_data => {
             Err(format!("{} is a witness and holds no data, so it cannot become active", own.name))
         }
@@ -39,6 +42,7 @@ fn failover_preferences_for_mode(mode: NodeMode, me: NodeId, state: &ReplicatedS
              witness`",
             own.name
         )),
+        NodeMode::Replica => Err(format!("{0} is a data node. Run `hasup nodes set {0} replica=true`", own.name)),
         NodeMode::Auto | NodeMode::Standby | NodeMode::HotStandby => Ok((own.priority, false)),
         NodeMode::Master => {
             let highest = others().map(|member| member.priority).max();
@@ -67,10 +71,11 @@ fn read_applied_mode(data_dir: &Path) -> NodeMode {
 }
 
 /// Sets this node's failover priority and `nofailover` mark from its configured `mode`, unless that mode was already
-/// applied or the node is a witness. Retries until the cluster accepts or refuses the change.
+/// applied or it is no data node. Retries until the cluster accepts or refuses the change.
 pub(crate) async fn apply_configured_mode(cluster: Arc<Cluster>, mode: NodeMode) {
     let data_dir = &cluster.local_node.data_dir;
-    if !cluster.local_node.holds_data() || read_applied_mode(data_dir) == mode {
+    // The mode `replica` applies only to the join.
+    if !cluster.local_node.holds_data() || mode == NodeMode::Replica || read_applied_mode(data_dir) == mode {
         return;
     }
     // A node that has just joined may not have applied its own membership yet.
@@ -165,7 +170,7 @@ pub(super) async fn change_node_mode(
     Ok(ActionResponse::outcome(changed || has_handed_over, message))
 }
 
-pub(crate) async fn set_failover_preferences(
+async fn set_failover_preferences(
     cluster: &Cluster,
     name: &str,
     priority: Option<u32>,

@@ -316,7 +316,7 @@ impl PostgresAdmin {
         for member in state.members.values() {
             let node = member.id;
             // Earlier releases cannot be asked.
-            let may_lock_out = member.capabilities().holds_data && member.supports(Gate::AccessRuleCheck);
+            let may_lock_out = member.capabilities().holds_database && member.supports(Gate::AccessRuleCheck);
             if may_lock_out && node != cluster.local_node.me && cluster.current_heartbeat_report(node).is_some() {
                 let request = PeerRequest::Notice(json.clone());
                 calls.push(async move {

@@ -49,7 +49,7 @@ const CA_BYTES_MAX: usize = 64 << 10;
 /// A member on which a step has failed.
 struct StepFailure {
     name: String,
-    holds_data: bool,
+    holds_database: bool,
     error: ApiError,
 }
 
@@ -179,10 +179,10 @@ impl TlsAdmin {
         for member in state.members.values() {
             let node = member.id;
             let name = member.name.to_string();
-            let holds_data = member.capabilities().holds_data;
+            let holds_database = member.capabilities().holds_database;
             calls.push(async move {
                 let result = self.ask(node, request).await;
-                result.err().map(|error| StepFailure { name, holds_data, error })
+                result.err().map(|error| StepFailure { name, holds_database, error })
             });
         }
         join_all(calls).await.into_iter().flatten().collect()
@@ -220,7 +220,7 @@ impl TlsAdmin {
 fn require_data_nodes(failures: &[StepFailure], outcome: &str) -> Result<(), ApiError> {
     let reasons: Vec<String> = failures
         .iter()
-        .filter(|failure| failure.holds_data)
+        .filter(|failure| failure.holds_database)
         .map(|failure| format!("{}: {}", failure.name, failure.error.message))
         .collect();
     if reasons.is_empty() {

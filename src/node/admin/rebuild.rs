@@ -50,7 +50,7 @@ pub(super) async fn request_standby_rebuild(
     let member = find_member(&state, name)?;
     let id = member.id;
     let is_active = |state: &ReplicatedState| state.assignment.as_ref().is_some_and(|record| record.value.node == id);
-    if !member.capabilities().holds_data {
+    if !member.capabilities().holds_database {
         return Err(refusal_error(format!("{name} is a witness and holds no database. Nothing was done")));
     }
     let require_standby = |state: &ReplicatedState| match is_active(state) {
@@ -181,7 +181,7 @@ async fn require_sound_source(
         return Err(refusal("is the node to rebuild"));
     }
     if !source.capabilities().holds_data {
-        return Err(refusal("is a witness"));
+        return Err(refusal(if source.capabilities().is_replica() { "is a replica" } else { "is a witness" }));
     }
 
     // Naming the damaged active node accepts its damage, if there is no other way to repair the target.

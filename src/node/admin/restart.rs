@@ -25,6 +25,7 @@ use crate::cluster::operations::{
     blocking_operation, current_epoch, describe_operation, require_admission, running_restart, start_operation,
 };
 use crate::cluster::pause::require_not_paused;
+use crate::cluster::replicas::is_replica;
 use crate::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name, with_member_names};
 use crate::database::LocalDatabase;
 use crate::database::cluster_settings::{ClusterSettingsSync, join_with_and};
@@ -99,9 +100,9 @@ impl RollingRestarter {
                 describe_refusals(&state, &reports)
             )));
         }
-        if reports.len() == 1 {
+        if reports.keys().all(|node| *node == active || is_replica(&state, *node)) {
             return Err(refusal_error(format!(
-                "{} is the only node with a database, so nobody can take over while its PostgreSQL restarts. Nothing was done. Run \
+                "{} is the only data node, so nobody can take over while its PostgreSQL restarts. Nothing was done. Run \
                  `systemctl stop hasup`, then `systemctl start hasup` there; clients are disconnected for some seconds",
                 member_name(active, &state)
             )));
@@ -146,7 +147,10 @@ impl RollingRestarter {
         let of_active = self.cluster.readiness_of(active);
         let obstacle_of =
             |node: &NodeId| Some((*node, restart_obstacle(&self.cluster.readiness_of(*node), &of_active)?));
-        let Some((node, obstacle)) = standbys.iter().find_map(obstacle_of) else { return Ok(()) };
+        let Some((node, obstacle)) = standbys.iter().filter(|node| !is_replica(state, **node)).find_map(obstacle_of)
+        else {
+            return Ok(());
+        };
 
         let name = member_name(node, state);
         Err(refusal_error(format!(

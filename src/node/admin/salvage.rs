@@ -47,11 +47,11 @@ pub(super) async fn list_cluster_salvage(
     mirror: &MirrorProcessLink,
 ) -> ApiResult {
     let state = cluster.store.state();
-    let holds_data = |member: &&std::sync::Arc<_>| -> bool {
+    let holds_database = |member: &&std::sync::Arc<_>| -> bool {
         let member: &hasup_ha::record::Member = member;
-        member.capabilities().holds_data && member.id != cluster.local_node.me && member.supports(Gate::Salvage)
+        member.capabilities().holds_database && member.id != cluster.local_node.me && member.supports(Gate::Salvage)
     };
-    let asked = state.members.values().filter(holds_data).map(async |member| {
+    let asked = state.members.values().filter(holds_database).map(async |member| {
         let asked =
             cluster.network.peers.call(member.id, MemberProtocol::Bulk, PeerRequest::Salvage, PEER_RESPONSE_TIMEOUT);
         let response = match asked.await {

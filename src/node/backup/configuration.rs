@@ -82,7 +82,9 @@ fn describe_members(state: &ReplicatedState) -> Vec<String> {
     let zones = zones_of(state);
     for (member, default_priority) in state.members.values().zip((0..=FIRST_NODE_PRIORITY).rev()) {
         let name = &member.name;
-        if !member.capabilities().holds_data {
+        if member.capabilities().is_replica() {
+            lines.push(format!("{name} was a replica: join it with `--replica`"));
+        } else if !member.capabilities().holds_data {
             lines.push(format!("{name} was a witness: join it with `--mode witness`"));
         } else if member.nofailover || member.priority != default_priority {
             let marks = format!("priority={} nofailover={}", member.priority, member.nofailover);

@@ -79,9 +79,9 @@ fn require_data_node(parts: &BackupParts) -> Result<(), ApiError> {
     let node = &parts.cluster.local_node;
     match (node.has_database, node.holds_data()) {
         (false, _) => Err(refusal_error("This cluster has no database. Nothing was done")),
-        (true, false) => {
-            Err(refusal_error("A witness cannot restore a copy. Nothing was done. Run this on a data node"))
-        }
+        (true, false) => Err(refusal_error(
+            "A witness or a replica cannot restore a copy. Nothing was done. Run this on a data node",
+        )),
         (true, true) => Ok(()),
     }
 }

@@ -242,7 +242,7 @@ fn may_test(parts: &BackupParts, state: &ReplicatedState) -> bool {
     let is_standby =
         |node: NodeId| cluster.current_heartbeat_report(node).is_some_and(|it| it.state == NodeState::Standby);
     if !parts.role.current().is_active_at(boot_now()) {
-        return is_standby(cluster.local_node.me);
+        return cluster.local_node.holds_data() && is_standby(cluster.local_node.me);
     }
     !state.members.iter().any(|(node, member)| member.capabilities().holds_data && is_standby(*node))
 }

@@ -149,7 +149,8 @@ pub(crate) fn is_blocked_leader(cluster: &Cluster) -> bool {
 /// Returns whether this node, or a member whose heartbeats it receives, is at fault for a broken link.
 pub(crate) fn has_broken_link(cluster: &Cluster) -> bool {
     let state = cluster.store.state();
-    let mut reports = state.members.keys().filter_map(|node| cluster.current_heartbeat_report(*node));
+    let nodes = probed_members(cluster, &state).chain([cluster.local_node.me]);
+    let mut reports = nodes.filter_map(|node| cluster.current_heartbeat_report(node));
     reports.any(|report| report.troubles.contains(&NodeCondition::LinkBroken))
 }
 
@@ -168,6 +169,13 @@ pub(crate) fn blocked_members(cluster: &Cluster) -> BTreeSet<NodeId> {
     blocked
 }
 
+/// Returns the other members whose links with this node are probed. Only a replica probes its own links, so that a fault
+/// of theirs never becomes an obstacle of another node (L37).
+pub(super) fn probed_members(cluster: &Cluster, state: &ReplicatedState) -> impl Iterator<Item = NodeId> {
+    let voting = state.members.values().filter(|member| member.capabilities().votes);
+    voting.map(|member| member.id).filter(|node| *node != cluster.local_node.me)
+}
+
 fn describe_failure(error: &PeerError) -> String {
     match error {
         PeerError::NotSent { target, because } => format!("{}: {because}", target.display_name()),
@@ -184,7 +192,7 @@ async fn probe_raft_connections(cluster: &Cluster) {
     loop {
         cluster.check_rounds.record(ProblemSource::Links);
         let (state, began) = (cluster.store.state(), boot_now());
-        let others = state.members.keys().copied().filter(|node| *node != cluster.local_node.me);
+        let others = probed_members(cluster, &state);
         let probes = join_all(others.map(async |node| (node, probe(cluster, &state, node).await))).await;
         let offsets = probes.iter().filter_map(|(node, (_, offset_ms))| Some((*node, (*offset_ms)?)));
         cluster.network.clock_offsets.replace(offsets.collect());

@@ -23,6 +23,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::link_blame::{Direction, LinkMap, connects_to_nobody};
+use super::link_check::probed_members;
 use super::packet_loss::LossHistory;
 use super::{Cluster, member_name};
 
@@ -135,7 +136,7 @@ pub(super) struct ProbeRound {
 pub(super) fn assess_links(cluster: &Cluster, state: &ReplicatedState, mut round: ProbeRound) {
     let me = cluster.local_node.me;
     let health = &cluster.network.link_health;
-    let peers = state.members.keys().copied().filter(|node| *node != me);
+    let peers = probed_members(cluster, state);
     let reports: BTreeMap<_, _> =
         peers.filter_map(|node| Some((node, cluster.current_heartbeat_report(node)?))).collect();
     let reachable: BTreeSet<NodeId> = reports.keys().copied().collect();
@@ -198,8 +199,8 @@ fn update_links(
     own.postgres_unreached_by.clone_from(&health.postgres_unreached_by.lock());
 
     let mut links = health.links.lock();
-    links.retain(|node, _| state.members.contains_key(node));
-    for node in state.members.keys().copied().filter(|node| *node != me) {
+    links.retain(|node, _| probed_members(cluster, state).any(|probed| probed == *node));
+    for node in probed_members(cluster, state) {
         let link = links.entry(node).or_default();
         let works = round.responded.contains(&node) && link.connect_failures.is_none();
         link.rounds = link.rounds.saturating_add(1);
@@ -291,7 +292,7 @@ pub(super) async fn probe_new_connections(cluster: &Cluster) {
     loop {
         let began = boot_now();
         let state = cluster.store.state();
-        let others = state.members.values().filter(|member| member.id != cluster.local_node.me);
+        let others = probed_members(cluster, &state).filter_map(|node| state.members.get(&node));
         let reachable = others.filter(|member| cluster.current_heartbeat_report(member.id).is_some());
         let probes = reachable.map(async |member| {
             // A name that does not resolve is reported as such.

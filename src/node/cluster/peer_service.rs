@@ -29,6 +29,7 @@ use super::ca::issue_member_certificate;
 use super::certificate::other_member_owning_host;
 use super::link_check::unreached_members;
 use super::replacement::{member_replaced_by_join, record_replacement_member, release_lost_member_identity};
+use super::replicas::obstacle_to_another_replica;
 
 /// Timeout for dialing back a joining node's address to verify that it is reachable.
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -227,8 +228,14 @@ impl PeerRequestHandler {
             let kind = if has_database { "has a database" } else { "has no database" };
             return Err(JoinRefusal::BadRequest { because: format!("the cluster {kind}, unlike the joining node") });
         }
-        if Capabilities::unmarked(request.kind).holds_data && has_database {
-            if state.options.durability == Durability::TwoZones && !has_zone && !is_known {
+        let capabilities = Capabilities::unmarked(request.kind);
+        let is_new_replica = capabilities.is_replica() && !is_known;
+        if let Some(because) = obstacle_to_another_replica(&self.cluster, state).filter(|_| is_new_replica) {
+            return Err(JoinRefusal::NoReplica { because });
+        }
+        if capabilities.holds_database && has_database {
+            let needs_zone = capabilities.holds_data && state.options.durability == Durability::TwoZones;
+            if needs_zone && !has_zone && !is_known {
                 return Err(JoinRefusal::NeedsZone);
             }
             self.extension.validate_join(request, state, is_known).await?;
@@ -254,6 +261,10 @@ impl PeerRequestHandler {
         let mut member = new_member(request, priority);
         if let Some(left) = exclusion::rejoin_candidates(&state).filter(|left| left.name == request.name).last() {
             (member.priority, member.nofailover) = (left.priority, left.nofailover);
+            // An operator may have turned the node into a replica, or into a data node, since its first join.
+            if left.capabilities().holds_database && Capabilities::unmarked(member.kind).holds_database {
+                member.kind = left.kind;
+            }
         }
         if let Some(lost) = member_replaced_by_join(&self.cluster, request, &state) {
             (member.priority, member.nofailover) = (lost.priority, lost.nofailover);

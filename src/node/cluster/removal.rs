@@ -1,4 +1,4 @@
-//! Removal of cluster members.
+//! Removal of cluster members. A data node that becomes a replica takes the same steps, except for the last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +13,14 @@ use hasup_ha::condition::NodeCondition;
 use hasup_ha::guards::quorum_obstacle;
 use hasup_ha::operations::membership::{ReplicaView, TooFewReplicas, abandoned_removal, assignment_depends_on};
 use hasup_ha::readiness::Obstacle;
-use hasup_ha::record::{DecisionExplanation, EventKind, Member};
+use hasup_ha::record::{DecisionExplanation, EventKind, Member, MemberKind};
 use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
 use tokio::time::sleep;
 
 use super::errors::{ApiResult, refusal_error};
 use super::major_upgrade::{lost_way_back_note, require_not_held_back};
 use super::operations::{removal_of, start_member_change};
+use super::replicas::{FutureReplicas, is_replica, stays_as_replica};
 use super::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, find_member, member_name};
 
 /// Timeout for a member that is being removed to leave the voter sets and the synchronous standby sets.
@@ -61,20 +62,12 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
         return remove_excluded_member(cluster, &state, excluded).await;
     }
     let Member { id, kind, .. } = *find_member(&state, name).map_err(|error| error.with_already_holds(is_confirmed))?;
-    let is_active = |state: &ReplicatedState| state.assignment.as_ref().is_some_and(|record| record.value.node == id);
-    if is_active(&state) && state.members.len() == 1 {
+    if is_active(&state, id) && state.members.len() == 1 {
         return Err(refusal_error(format!(
             "{name} is the only node of its cluster and was not removed. It has the only copy of the data. To \
                  delete the cluster with that data, run `hasup destroy --yes` there"
         )));
     }
-    let require_not_active = |state: &ReplicatedState| match is_active(state) {
-        true => Err(refusal_error(format!(
-            "{name} is active and was not removed. Run `hasup switchover` first, then repeat this"
-        ))),
-        false => Ok(()),
-    };
-    require_not_active(&state)?;
     let (fact, rule) = match cause {
         RemovalCause::Operator => (format!("an operator asked to remove {name}"), OPERATOR_REQUEST_RULE),
         RemovalCause::Autopilot => (format!("{name} is dead, and enough other servers vote"), "cleanup_dead_servers"),
@@ -83,38 +76,8 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
     let way_back = lost_way_back_note(&state, id);
     let why =
         DecisionExplanation { facts: vec![fact + &way_back], rule: rule.to_owned(), step: format!("removes {name}") };
-    let ordered = |state: &ReplicatedState| {
-        require_not_active(state)?;
-        require_enough_remaining_replicas(cluster, state, id, "Nothing was removed")?;
-        require_remaining_undamaged_database(cluster, state, id)?;
-        require_remaining_quorum(cluster, state, id)?;
-        Ok(state.goals.with_removal(id))
-    };
-    start_member_change(cluster, || removal_of(cluster, id), None, ordered).await?;
-    // Wait until the Raft leader has taken the node out of the voter sets and the synchronous standby sets.
-    let is_cancelled = |state: &ReplicatedState| state.members.contains_key(&id) && !state.goals.removing.contains(&id);
-    let is_out = async {
-        // This replica may not have applied the order yet.
-        let _unconfirmed = cluster.store.read().await;
-        while cluster.store.state().goals.removing.contains(&id) && !is_ready_for_removal(cluster, id) {
-            sleep(REMOVAL_POLL_INTERVAL).await;
-        }
-    };
-    let waited = tokio::time::timeout(REMOVAL_TIMEOUT, is_out).await.is_ok();
-    if is_cancelled(&cluster.store.state()) && is_cancelled(&*cluster.store.read().await?) {
-        return Err(refusal_error(format!(
-            "The removal of {name} was cancelled. It stays a member. `hasup history` says why"
-        )));
-    }
-    if !waited {
-        return Err(ApiError::new(
-            ErrorCode::Unknown,
-            format!(
-                "{name} is not removed yet, because the cluster still depends on it. The cluster \
-                     continues the removal. Look at `hasup status`, then run this command again"
-            ),
-        ));
-    }
+    leave_assignment(cluster, name, id, Departure::Removal).await?;
+
     // Changing those sets has created new generations.
     let generation =
         cluster.store.state().assignment.as_ref().map(|record| record.value.generation).unwrap_or_default();
@@ -140,6 +103,129 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
         "{name} was removed from the cluster{way_back}. Run `hasup destroy --yes` there before it joins again{clients}. \
          {ROTATION_ADVICE}"
     )))
+}
+
+/// Turns a data node that is not active into a replica. It leaves the sets as in a removal, under the same guards.
+pub(crate) async fn turn_into_replica(cluster: &Cluster, name: &str) -> Result<(), ApiError> {
+    let id = find_member(&cluster.store.state(), name)?.id;
+    leave_assignment(cluster, name, id, Departure::ToReplica).await?;
+    keep_as_replica(cluster, id).await
+}
+
+/// Takes the last steps that make `node` a replica, unless they have been taken.
+async fn keep_as_replica(cluster: &Cluster, node: NodeId) -> Result<(), ApiError> {
+    let command = |state: &ReplicatedState| {
+        let name = member_name(node, state);
+        let before = find_member(state, &name)?;
+        let is_changed = !before.capabilities().is_replica();
+        if is_changed && !state.goals.removing.contains(&node) {
+            return Err(refusal_error(format!("The change of {name} was cancelled. It stays a data node")));
+        }
+
+        let fact = is_changed.then(|| format!("an operator asked to make {name} a replica"));
+        let step = format!("{name} becomes a replica");
+        let event = cluster.setting_change_event(EventKind::MemberChanged, fact.into_iter().collect(), step);
+        let member = Member { kind: MemberKind::Replica, ..before.clone() };
+        Ok((Command::ChangeMember { expected: state.members_index, member }, event, ()))
+    };
+    cluster.write_if_changed(command).await?;
+    cluster.update_cluster_goals(None, |goals| goals.without_removal(node)).await?;
+    Ok(())
+}
+
+/// The end of a member that leaves the voter sets and the synchronous standby sets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Departure {
+    Removal,
+    ToReplica,
+}
+
+fn is_active(state: &ReplicatedState, node: NodeId) -> bool {
+    state.assignment.as_ref().is_some_and(|record| record.value.node == node)
+}
+
+/// Orders the member `id`, which is called `name`, out of the sets, and waits until the last step may be taken.
+async fn leave_assignment(cluster: &Cluster, name: &str, id: NodeId, departure: Departure) -> Result<(), ApiError> {
+    let (change, changed) = match departure {
+        Departure::Removal => ("removal", "removed"),
+        Departure::ToReplica => ("change", "changed"),
+    };
+    let require_not_active = |state: &ReplicatedState| match is_active(state, id) {
+        true => Err(refusal_error(format!(
+            "{name} is active and was not {changed}. Run `hasup switchover` first, then repeat this"
+        ))),
+        false => Ok(()),
+    };
+    require_not_active(&cluster.store.state())?;
+    record_departure(cluster, name, id, departure).await?;
+
+    let ordered = |state: &ReplicatedState| {
+        require_not_active(state)?;
+        require_enough_remaining_replicas(cluster, state, id, &format!("Nothing was {changed}"))?;
+        require_remaining_undamaged_database(cluster, state, id)?;
+        if !is_replica(state, id) {
+            require_remaining_quorum(cluster, state, id)?;
+        }
+        if departure == Departure::ToReplica {
+            require_not_held_back(state, id, "it cannot become a replica")?;
+        }
+        Ok(state.goals.with_removal(id))
+    };
+    start_member_change(cluster, || removal_of(cluster, id), None, ordered).await?;
+
+    // Wait until the Raft leader has taken the node out of the voter sets and the synchronous standby sets.
+    let is_out = async {
+        // This node may not have applied the order yet.
+        let _unconfirmed = cluster.store.read().await;
+        while cluster.store.state().goals.removing.contains(&id) && !is_ready_for_removal(cluster, id) {
+            sleep(REMOVAL_POLL_INTERVAL).await;
+        }
+    };
+    let waited = tokio::time::timeout(REMOVAL_TIMEOUT, is_out).await.is_ok();
+
+    let is_cancelled = |state: &ReplicatedState| {
+        let is_done = !state.members.contains_key(&id) || (departure == Departure::ToReplica && is_replica(state, id));
+        !is_done && !state.goals.removing.contains(&id)
+    };
+    if is_cancelled(&cluster.store.state()) && is_cancelled(&*cluster.store.read().await?) {
+        return Err(refusal_error(format!(
+            "The {change} of {name} was cancelled. It stays a member. `hasup history` says why"
+        )));
+    }
+    if !waited {
+        return Err(ApiError::new(
+            ErrorCode::Unknown,
+            format!(
+                "{name} is not {changed} yet, because the cluster still depends on it. The cluster continues the \
+                 {change}. Look at `hasup status`, then run this command again"
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Stores how the departure of `id` ends, so that the Raft leader can complete it. This precedes the order, and also
+/// discards the entry of an earlier one.
+async fn record_departure(cluster: &Cluster, name: &str, id: NodeId, departure: Departure) -> Result<(), ApiError> {
+    let stays = departure == Departure::ToReplica;
+    if !releases::all_members_support(&cluster.store.state(), Gate::Replicas) {
+        return Ok(());
+    }
+    let state = cluster.store.read().await?;
+    if stays_as_replica(&state, id)? == stays {
+        return Ok(());
+    }
+    if stays && state.goals.removing.contains(&id) {
+        return Err(refusal_error(format!("{name} is being removed. Nothing was changed")));
+    }
+
+    let change = |record: Option<FutureReplicas>| {
+        let FutureReplicas(mut nodes) = record.unwrap_or_default();
+        nodes.retain(|node| *node != id && state.members.contains_key(node));
+        nodes.extend(stays.then_some(id));
+        Ok(Some(FutureReplicas(nodes)))
+    };
+    cluster.update_record(change, None).await
 }
 
 /// Removes a machine that a recovery excluded, so that it can never rejoin.
@@ -300,6 +386,16 @@ pub(crate) async fn finish_interrupted_removals(
             continue;
         }
         let name = member_name(id, state);
+        // The status reports an unreadable record.
+        let Ok(stays) = stays_as_replica(state, id) else { continue };
+        if stays {
+            if let Err(error) = keep_as_replica(cluster, id).await {
+                tracing::info!(%error, "{name} could not become a replica yet, retrying");
+            }
+            since.remove(&id);
+            continue;
+        }
+
         let why = DecisionExplanation {
             facts: vec![format!("an operator asked to remove {name}, and the command was interrupted")],
             rule: "an operator's order".to_owned(),

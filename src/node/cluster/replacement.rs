@@ -57,7 +57,7 @@ pub(crate) fn fully_replaced_members<'a>(
     let is_there = |next: NodeId| {
         let Some(member) = state.members.get(&next).filter(|_| caught_up.contains(&next)) else { return false };
         let holds = |report: &NodeReport| report.data.is_some_and(|data| data.is_intact);
-        report_of(next).is_some_and(|report| !member.capabilities().holds_data || holds(report))
+        report_of(next).is_some_and(|report| !member.capabilities().holds_database || holds(report))
     };
     let replacing = state.goals.value.replacing.iter();
     replacing.filter(|(_, next)| next.is_some_and(is_there)).map(|(lost, _)| *lost).collect()

@@ -362,7 +362,11 @@ impl StepExecutor {
             incarnation: self.cluster.persistent_state.get().incarnation,
         };
         let source = replication_source(&self.cluster, followed.node)?;
-        Ok(UpstreamConfig { generation: followed.generation, source, identity: WalReceiverIdentity::Standby(member) })
+        let identity = match self.cluster.local_node.is_replica() {
+            true => WalReceiverIdentity::Replica(member.node),
+            false => WalReceiverIdentity::Standby(member),
+        };
+        Ok(UpstreamConfig { generation: followed.generation, source, identity })
     }
 
     /// Returns whether PostgreSQL is configured to stream from an outdated address of the node in `followed`.
@@ -587,6 +591,11 @@ impl StepExecutor {
         stop_active_services(&self.root, generation).await;
         let has_pool = PoolSettings::of(&self.cluster.store.state()).is_some();
         let drain = self.user_slots.drain_logical_consumers(has_pool).await;
+        if self.cluster.store.state().members.values().any(|member| member.capabilities().is_replica())
+            && let Err(error) = switchover::disconnect_replicas(&self.database.postgres).await
+        {
+            tracing::info!(error = %format_error_chain(&error), "the shutdown may have to wait for a replica");
+        }
         let stopped = async {
             self.guard.client()?.stop(StopMode::Fast { limit }).await?;
             self.apply_lowered_settings().await;

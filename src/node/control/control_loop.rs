@@ -18,6 +18,7 @@ use hasup_ha::persistent_state::DataState;
 use hasup_ha::plan::{NodePlan, NodeWaitReason, Step};
 use hasup_ha::quorum::majority_of_every;
 use hasup_ha::record::Assignment;
+use hasup_ha::replica::SourceChooser;
 use hasup_ha::state::NodeState;
 use hasup_ha::timing::ProtocolTiming;
 use hasup_ha::view::{MembershipStatus, NodeView, PostgresJob, TimelineComparison};
@@ -34,6 +35,7 @@ use crate::cluster::errors::format_error_chain;
 use crate::cluster::major_upgrade::HELD_BACK_STATE_NAME;
 use crate::cluster::operations::latest_upgrade;
 use crate::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members, updating_candidate};
+use crate::cluster::zones::zones_of;
 use crate::cluster::{Cluster, SERVER_STATE_NAME, member_name, with_member_names};
 use crate::database::LocalDatabase;
 use crate::database::guard_link::GuardLink;
@@ -207,6 +209,7 @@ pub(crate) struct ControlLoop {
     executor: Arc<StepExecutor>,
     published: watch::Sender<Arc<Status>>,
     clock: AssignmentAndDivergenceTimes,
+    source_chooser: SourceChooser,
     members_index: Option<u64>,
     /// The members that the store audit had isolated when the heartbeat peers were last updated.
     isolated: BTreeSet<NodeId>,
@@ -255,6 +258,7 @@ impl ControlLoop {
             executor: Arc::new(executor),
             published,
             clock: AssignmentAndDivergenceTimes::default(),
+            source_chooser: SourceChooser::default(),
             members_index: None,
             resolved: None,
             isolated: BTreeSet::new(),
@@ -315,6 +319,9 @@ impl ControlLoop {
         let switch_progress = self.database.switch_journal.progress();
         let mut view = self.build_node_view(&state);
         let switch_rules = self.executor.data_switcher.advance(&state, switch_progress, &mut view);
+        if view.is_replica() {
+            view.replica_source = self.source_chooser.choose(&view, &zones_of(&state));
+        }
         self.cluster.role.quorum.lock().observe(&view);
         let mut plan = with_member_names(&state, || decide(&view));
         switch_rules.restrict_plan(&mut plan);
@@ -394,6 +401,7 @@ impl ControlLoop {
 
     fn build_node_view(&mut self, state: &ReplicatedState) -> NodeView {
         let now = boot_now();
+        let kind = self.cluster.local_node.update_kind(state);
         // Read the job before its results. Otherwise a job that finishes in between would appear to have ended without
         // effect, like a failure.
         let job = self.database.jobs.current_job(now);
@@ -409,7 +417,8 @@ impl ControlLoop {
                 active.is_primary && !active.streaming.iter().any(|standby| standby.node == self.cluster.local_node.me)
             })
         };
-        let followed = postgres.follows.filter(|followed| !postgres.is_streaming || is_unseen(followed.node));
+        let is_doubted = |source| !postgres.is_streaming || is_unseen(source) || self.cluster.local_node.is_replica();
+        let followed = postgres.follows.filter(|followed| is_doubted(followed.node));
         postgres.has_source_moved =
             followed.is_some_and(|followed| self.executor.has_outdated_upstream_address(followed));
         postgres.is_streaming &= !postgres.has_source_moved;
@@ -445,7 +454,8 @@ impl ControlLoop {
         NodeView {
             now,
             me: self.cluster.local_node.me,
-            kind: self.cluster.local_node.kind,
+            kind,
+            replica_source: None,
             timing: ProtocolTiming::from_options(&state.options),
             mutations: Mutations::of_this_process(),
             record: self.clock.applied_assignment(state, now),

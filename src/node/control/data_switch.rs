@@ -67,7 +67,7 @@ impl DataSwitcher {
         (completed, has_begun): (u64, bool),
         view: &mut NodeView,
     ) -> SwitchRules {
-        if !view.holds_data() || !view.has_database() {
+        if !view.holds_database() || !view.has_database() {
             return SwitchRules::default();
         }
         let (Ok(restore), Ok(upgrade)) = (latest_restore(state), latest_upgrade(state)) else {

@@ -120,7 +120,7 @@ impl AccessRuleSync {
     /// Returns whether this node has a PostgreSQL that would reject all clients.
     pub(crate) fn rejects_clients(&self) -> bool {
         let node = &self.cluster.local_node;
-        node.has_database && node.holds_data() && !access::admits_clients(&self.database.postgres)
+        node.has_database && node.holds_database() && !access::admits_clients(&self.database.postgres)
     }
 
     /// Returns the condition to report to all nodes if PostgreSQL responds to hasup but rejects clients.

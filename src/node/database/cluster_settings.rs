@@ -305,11 +305,11 @@ impl ClusterSettingsSync {
         Ok(report)
     }
 
-    /// Collects the settings reports of all data nodes. Nodes that do not respond are omitted.
+    /// Collects the settings reports of all data nodes and replicas. Nodes that do not respond are omitted.
     pub(crate) async fn collect_settings_reports(&self, index: u64) -> BTreeMap<NodeId, SharedReport> {
         let state = self.cluster.store.state();
         let requested_at = boot_now();
-        let nodes = state.members.values().filter(|member| member.capabilities().holds_data).map(|member| member.id);
+        let nodes = state.members.values().filter(|member| self.cluster.is_database_expected(member)).map(|it| it.id);
         let asked = nodes.map(async |node| {
             if node == self.cluster.local_node.me {
                 return Some((node, self.query_local_settings_report(index).await.ok()?));

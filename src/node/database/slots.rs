@@ -1,6 +1,7 @@
-//! Physical replication slots: this node's PostgreSQL retains WAL for every other data node, whatever its own role.
+//! Physical replication slots: this node's PostgreSQL retains WAL for every other data node and for every replica,
+//! whether it is the primary or a standby.
 //!
-//! On the active node, the WAL senders show each member's position; on a standby, the member's own reports do. A
+//! On the active node, the WAL senders show each standby's position; otherwise the member's own reports do. A
 //! position counts only on this node's timeline, as the same LSN may mean different WAL on another.
 //!
 //! This module also decides which standbys stream through a slot, so that each is counted only once: see
@@ -27,6 +28,7 @@ use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::operations::held_back_node;
 use crate::cluster::problem_source::ProblemSource;
+use crate::cluster::replicas::is_replica;
 
 /// The interval for updating the replication slots. `wal_keep_size` covers what a member needs in between.
 const SLOT_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
@@ -159,7 +161,8 @@ fn wal_consumers(state: &ReplicatedState) -> impl Iterator<Item = &Member> {
 fn streaming_slot_owner(state: &ReplicatedState, me: NodeId) -> Option<NodeId> {
     let sets = state.assignment.iter().flat_map(|record| &record.value.commit_sets);
     let is_large = data_members(state).count() > 3 || sets.into_iter().any(|set| set.k > 1);
-    (is_large && data_members(state).all(|member| member.supports(Gate::StandbySlots))).then_some(me)
+    let has_slots = is_large && data_members(state).all(|member| member.supports(Gate::StandbySlots));
+    (has_slots && !is_replica(state, me)).then_some(me)
 }
 
 fn desired_slots(
@@ -171,7 +174,9 @@ fn desired_slots(
     now: BootTime,
 ) -> BTreeMap<NodeId, WalRetentionTarget> {
     let mut wanted = BTreeMap::new();
-    for member in wal_consumers(state).filter(|member| member.id != me) {
+    let replicas = state.members.values().map(AsRef::as_ref).filter(|member| member.capabilities().is_replica());
+    // No node streams from a replica.
+    for member in wal_consumers(state).chain(replicas).filter(|member| member.id != me && !is_replica(state, me)) {
         let peer = pulse.peers.get(&member.id);
         let silent_for = now.since(peer.map_or(began, |peer| peer.proved_at));
         if silent_for > MAX_UNREACHABLE_RETENTION {
@@ -187,7 +192,7 @@ fn desired_slots(
                 .find(|it| parse_application_name(&it.application_name).is_some_and(|it| it.node == member.id))?
                 .flush_lsn
         };
-        let reached = if live.in_recovery { reported() } else { sent() };
+        let reached = if live.in_recovery || member.capabilities().is_replica() { reported() } else { sent() };
         wanted.insert(
             member.id,
             WalRetentionTarget { flushed_lsn: reached, is_reachable: peer.is_some() && silent_for <= MAX_REPORT_AGE },

@@ -190,14 +190,14 @@ impl TlsSync {
             return Err(refusal_error("it has no database"));
         }
 
-        let holds_data = self.cluster.local_node.holds_data();
+        let holds_database = self.cluster.local_node.holds_database();
         match request {
-            TlsRequest::Check(settings) if holds_data => {
+            TlsRequest::Check(settings) if holds_database => {
                 let progress = self.progress.lock().await;
                 progress.installer.check(settings, wall_now()).await.map_err(refusal)
             }
-            TlsRequest::SetPassword if holds_data => self.set_password().await,
-            TlsRequest::ConfirmPasswordLogin if holds_data => {
+            TlsRequest::SetPassword if holds_database => self.set_password().await,
+            TlsRequest::ConfirmPasswordLogin if holds_database => {
                 self.follow_store_now().await?;
                 let progress = self.progress.lock().await;
                 progress.installer.confirm_password_login().await.map_err(refusal)
@@ -335,7 +335,7 @@ impl TlsSync {
             postgres.run_blocking(write).await?;
         }
 
-        if !self.cluster.local_node.holds_data() {
+        if !self.cluster.local_node.holds_database() {
             // The pool of a witness must verify the primary, but serves only programs on its own machine.
             settings.certificate = None;
             settings.client_ca = None;

@@ -16,7 +16,6 @@ use hasup_base::gate::Gate;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootTime, NodeId, WalPosition};
-use hasup_ha::capabilities::Capabilities;
 use hasup_ha::record::{AssignmentReason, ResignReason};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -237,12 +236,15 @@ impl UserSlotSync {
         let here =
             slots::user::list(postgres, SHORT_QUERY_TIMEOUT).await.map_err(|error| format_error_chain(&error))?;
         if here.in_recovery {
-            let lacking = slots::user::mirror(postgres, &here, &of_active.slots, SHORT_QUERY_TIMEOUT).await;
+            // A replica never takes over, so it needs no copy of any slot.
+            let is_replica = self.cluster.local_node.is_replica();
+            let wanted = if is_replica { &[][..] } else { &of_active.slots };
+            let lacking = slots::user::mirror(postgres, &here, wanted, SHORT_QUERY_TIMEOUT).await;
             let [physical, logical] = lacking.map_err(|error| format_error_chain(&error))?;
             let at = |is_logical| move |name| (name, (boot_now(), is_logical));
             *self.missing.lock() =
                 physical.into_iter().map(at(false)).chain(logical.into_iter().map(at(true))).collect();
-            let copies = self.update_logical_sync_need(&here, &of_active.slots);
+            let copies = self.update_logical_sync_need(&here, wanted);
             logical_sync::set_feedback(postgres, copies).map_err(|error| format_error_chain(&error))?;
             logical_sync::set_enabled(postgres, copies && has_stream).map_err(|error| format_error_chain(&error))?;
         }
@@ -252,7 +254,8 @@ impl UserSlotSync {
     /// Records and returns whether logical slots must be synchronized, given the slots `here` and on the `active` node.
     fn update_logical_sync_need(&self, here: &LocalUserSlots, active: &[UserSlot]) -> bool {
         let was_needed = self.syncs_logical_slots.load(Ordering::Relaxed);
-        let is_needed = here.needs_logical_sync(self.database.postgres.programs().major, active, was_needed);
+        let is_needed = self.cluster.local_node.holds_data()
+            && here.needs_logical_sync(self.database.postgres.programs().major, active, was_needed);
         self.syncs_logical_slots.store(is_needed, Ordering::Relaxed);
         is_needed
     }
@@ -317,12 +320,11 @@ impl UserSlotSync {
         }
     }
 
-    /// Returns whether the cluster's PostgreSQL can have logical slots that it synchronizes. A witness cannot rule that
-    /// out.
+    /// Returns whether the cluster's PostgreSQL can have logical slots that it synchronizes. Only a data node can rule
+    /// that out.
     pub(crate) fn may_synchronize_slots(&self) -> bool {
         let postgres = &self.database.postgres;
-        let is_witness = !Capabilities::unmarked(self.cluster.local_node.kind).holds_data;
-        is_witness
+        !self.cluster.local_node.holds_data()
             || logical_sync::decodes_on_demand(postgres)
             || logical_sync::is_supported(postgres) && self.has_logical_wal_level()
     }

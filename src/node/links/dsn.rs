@@ -163,7 +163,9 @@ pub(crate) fn build_dsn(
 ) -> Dsn {
     let state = cluster.store.state();
     let is_replaced = |member: &Member| matches!(state.goals.replacing.get(&member.id), Some(Some(_)));
-    let data = || state.members.values().filter(|member| member.capabilities().holds_data && !is_replaced(member));
+    let replicas = || state.members.values().filter(|member| choice.read_only && member.capabilities().is_replica());
+    let data_nodes = || state.members.values().filter(|member| member.capabilities().holds_data);
+    let data = || replicas().chain(data_nodes()).filter(|member| !is_replaced(member));
     let lease = ProtocolTiming::from_options(&state.options).lease;
 
     let ca_file = ca_file_for_clients(cluster, database);

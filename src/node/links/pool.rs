@@ -96,7 +96,7 @@ impl ConnectionPool {
         tasks.spawn("pool reports", Arc::clone(&self.pools).share_problems(Arc::clone(&self.cluster)));
         tasks.spawn("pool pauses", Arc::clone(&self.pause).run());
         tasks.spawn("pauses of the pool for reads", Arc::clone(&self.read_console).run());
-        if self.cluster.local_node.holds_data() {
+        if self.cluster.local_node.holds_database() {
             tasks.spawn("pool logins", provision::run(Arc::clone(&self.cluster), Arc::clone(&self.database)));
         }
     }

@@ -30,6 +30,7 @@ use super::planned_outage::{WaitExtension, planned_outage};
 use super::pool::records::PoolSettings;
 use super::read_limit::ReadLimiter;
 use crate::cluster::Cluster;
+use crate::cluster::replicas::is_replica;
 use crate::cluster::zones::zones_of;
 use crate::database::LocalDatabase;
 use crate::database::tls;
@@ -444,7 +445,9 @@ impl LocalRelayPorts {
             return find(NodeState::Standby).or_else(|| find(NodeState::Active)) == Some(self.cluster.local_node.me);
         }
         let Routes { active, standbys, .. } = self.relay_routes(Duration::ZERO);
-        standbys.values().next().or(active.as_ref()).is_some_and(|server| server.is_here)
+        let state = self.cluster.store.state();
+        let standby = standbys.iter().find(|(node, _)| !is_replica(&state, **node)).map(|(_, server)| server);
+        standby.or(active.as_ref()).is_some_and(|server| server.is_here)
     }
 
     /// Returns whether this node's standby has replayed nearly all the WAL that it has received.

@@ -54,7 +54,7 @@ impl RoleService {
     /// Spawns the tasks, which are idle until the store has a [`RolesRecord`].
     pub(crate) fn spawn_tasks(self: &Arc<Self>, tasks: &Tasks) {
         tasks.spawn("logins", Arc::clone(&self.watch).run());
-        if self.cluster.local_node.holds_data() {
+        if self.cluster.local_node.holds_database() {
             tasks.spawn("declared roles", drift::resume_and_compare(Arc::clone(self)));
         }
     }

@@ -70,9 +70,9 @@ impl RootProcessRoleReporter {
     fn next_root_command(&self, status: &RootStatus, left: &JobsForHooksToResume) -> Option<RootRequest> {
         let role = *self.cluster.role.published.borrow();
         let state = self.cluster.store.state();
-        if status.supports_retire_request()
-            && self.cluster.membership.current(&state) == hasup_ha::view::MembershipStatus::Removed
-        {
+        // A data node that has become a replica must end the work of a standby, like a removed one.
+        let is_removed = self.cluster.membership.current(&state) == hasup_ha::view::MembershipStatus::Removed;
+        if status.supports_retire_request() && (is_removed || self.cluster.local_node.is_replica()) {
             return Some(RootRequest::Retire {});
         }
         if role.kind == RoleKind::Active

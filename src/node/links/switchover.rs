@@ -496,6 +496,12 @@ pub(crate) fn resolve_switchover_target<'a>(
     to: Option<&str>,
 ) -> Result<Option<&'a Member>, ApiError> {
     let target = to.map(|name| find_member(state, name)).transpose()?;
+    if let Some(Member { name, .. }) = target.filter(|member| member.capabilities().is_replica()) {
+        return Err(refusal_error(format!(
+            "{name} is a replica and cannot become active. Nothing was done. Name a data node, or run `hasup nodes set \
+             {name} replica=false` first"
+        )));
+    }
     if let Some(Member { name, .. }) = target.filter(|member| !member.capabilities().holds_data) {
         return Err(refusal_error(format!(
             "{name} is a witness and cannot become active. Nothing was done. Name a data node"

@@ -97,7 +97,7 @@ async fn stale_member_state(
         return Err(cluster.wording("PostgreSQL still runs here", "it has not stopped yet").to_owned());
     }
     let log_end = cluster.consensus.log_end().ok_or("the end of its Raft log is not known")?;
-    let database_history = match cluster.local_node.holds_data() && cluster.local_node.has_database {
+    let database_history = match cluster.local_node.holds_database() && cluster.local_node.has_database {
         true => Some(stale_member_database(cluster, database).await?),
         false => None,
     };

@@ -165,7 +165,7 @@ pub(crate) fn superseded_epoch_message(cluster: &Cluster, auto_rejoin_blocker: &
     };
     let (join_as_new, separate_cluster) =
         (join_as_new_advice(cluster.local_node.is_agent), separate_cluster_advice(cluster));
-    let instead = match cluster.local_node.holds_data() {
+    let instead = match cluster.local_node.holds_database() {
         false => format!("{name} is a witness, so it has no data to continue with instead"),
         true => format!(
             "To continue with the data of {name} instead, which stops the other side, run `hasup recover --force{off}` \

@@ -157,7 +157,7 @@ pub(crate) async fn preview_recovery(
 /// Returns the Unix time of the newest commit that this node's PostgreSQL has replayed since it started. `None` if
 /// there is none or PostgreSQL does not respond, which must not prevent a recovery.
 async fn newest_replayed_commit(cluster: &Cluster, database: &LocalDatabase) -> Option<u64> {
-    if !cluster.local_node.has_database || !cluster.local_node.holds_data() {
+    if !cluster.local_node.has_database || !cluster.local_node.holds_database() {
         return None;
     }
     let sql =
@@ -182,7 +182,7 @@ fn check_recovery(
     if !is_forced {
         refuse_recovery_if_removed_or_cloned(cluster, &state)?;
     }
-    if !cluster.local_node.holds_data() && state.assignment.is_some() {
+    if !cluster.local_node.holds_database() && state.assignment.is_some() {
         return Err(refusal_error(format!(
             "{name} is a witness and holds no data. Nothing was done. Run `hasup recover` on a node that holds it"
         )));
@@ -191,6 +191,7 @@ fn check_recovery(
         Some(record) => record.value.voter_sets.clone(),
         None => cluster.consensus.leadership().borrow().voters.clone(),
     };
+    let is_replica = cluster.local_node.is_replica();
     let survey = RecoveryView {
         now,
         me: cluster.local_node.me,
@@ -199,8 +200,16 @@ fn check_recovery(
         members: state.members.keys().copied().collect(),
         voter_sets: &voters,
         heartbeats: &pulses,
-        data: (cluster.local_node.holds_data()).then(|| cluster.persistent_state.get().data),
-        position: cluster.role.plan.borrow().lease_intent.report.data.and_then(|data| data.position),
+        data: (cluster.local_node.holds_database()).then(|| cluster.persistent_state.get().data),
+        position: cluster
+            .role
+            .plan
+            .borrow()
+            .lease_intent
+            .report
+            .data
+            .and_then(|data| data.position)
+            .filter(|_| !is_replica),
         is_forced,
     };
     if let Some(obstacle) = survey.blocker() {
@@ -214,6 +223,10 @@ fn check_recovery(
                 RecoveryBlocker::DataIncomplete => format!(
                     "The database of {name} is not complete: it was being copied or rewound when the others were lost. Nothing was done. If \
                      no other node is left, restore a backup: see `hasup manual backup`"
+                ),
+                RecoveryBlocker::PeerAhead(node) if is_replica => format!(
+                    "{name} is a replica, and the data node {} responds. Nothing was done. Run `hasup recover` there",
+                    member_name(node, &state)
                 ),
                 RecoveryBlocker::PeerAhead(node) => {
                     let ahead = member_name(node, &state);
@@ -236,6 +249,11 @@ fn check_recovery(
         true => format!("The data of {name} stay. What the other node took while they were apart is not in them."),
         false => describe_possible_data_loss(cluster, &state, &off, newest_commit),
     };
+    if is_replica {
+        may_be_lost.push_str(&format!(
+            " {name} is a replica and becomes a data node. No commit has waited for it, and it has mirrored no files."
+        ));
+    }
     may_be_lost.push_str(&format!(" A removal or a rotation of secrets that {name} has not learned of is undone."));
     if state.options.durability != state.options.durability.for_single_node() {
         may_be_lost
@@ -310,7 +328,7 @@ fn own_member_record(cluster: &Cluster) -> Result<Member, ApiError> {
     Ok(Member {
         id: cluster.local_node.me,
         name: cluster.local_node.name.clone(),
-        kind: cluster.local_node.kind,
+        kind: *cluster.local_node.kind.lock(),
         peer_addresses: addresses.peer,
         api_address: addresses.api,
         postgres_host: addresses.postgres_host,

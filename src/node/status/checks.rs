@@ -184,6 +184,7 @@ impl HealthChecks {
             (true, _) if view.postgres.in_recovery == Some(false) => (true, "it is the primary"),
             (true, _) => (false, "it is not the primary yet"),
             (false, true) => (false, "it was chosen as the active node, but has no lease"),
+            (false, false) if view.is_replica() && view.postgres.is_streaming => (true, "it streams as a replica"),
             (false, false) if follows => (true, "it streams from the active node"),
             (false, false) => (false, "it does not stream from the active node yet"),
         };
@@ -212,7 +213,7 @@ impl HealthChecks {
         );
         let disk = every(DISK_CHECK_INTERVAL, multiplier.scale(DISK_CHECK_INTERVAL * 3), disk.is_none(), told, true);
         checks.insert(DISK_SPACE_CHECK.to_owned(), disk);
-        if self.cluster.local_node.holds_data() && view.has_database() {
+        if self.cluster.local_node.holds_database() && view.has_database() {
             let is_deaf = self.reachability.is_not_listening.load(Ordering::Relaxed);
             let is_closed = self.access_rules.rejects_clients();
             let told = match (is_running, is_deaf) {

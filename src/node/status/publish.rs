@@ -56,7 +56,7 @@ use self::major_upgrade::unfinished_upgrade_warning;
 use self::problem_file::ProblemFile;
 use self::restarts::{Peer, RestartTracker};
 use self::self_checks::{SelfCheckMonitor, SelfChecks};
-use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning};
+use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning, replica_not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, pause_warning, software_warnings};
 use self::zones::ZoneReport;
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
@@ -294,7 +294,12 @@ impl StatusPublisher {
         findings.observe(ProblemSource::DeclaredItems, Observation::new(declared.checked_at, []));
         for node in nodes.iter_mut() {
             node.postgres_failure = self.declared_health.postgres_failure(node.id);
-            let problems = self.problems_of_member(round, node, declared.troubles.remove(&node.id).unwrap_or_default());
+            let of_items = declared.troubles.remove(&node.id).unwrap_or_default();
+            let mut problems = self.problems_of_member(round, node, of_items);
+            if node.capabilities().is_replica() && node.id != round.view.me {
+                // No problem of a replica endangers writes or data.
+                problems.iter_mut().for_each(|(_, problem)| problem.severity = ProblemSeverity::Warning);
+            }
             node.troubles = problems.iter().map(|(_, problem)| trouble_status(problem)).collect();
 
             for (source, mut problem) in problems {
@@ -376,13 +381,21 @@ impl StatusPublisher {
         let idle = streaming.as_ref().map(|streaming| non_streaming_standbys(active, streaming, nodes));
         let election = self.cluster.consensus.timing().election_max;
         let readiness_of = |node| self.cluster.readiness_of(node);
-        let mut cluster = cluster_status(state, view, nodes, idle.as_deref(), election, readiness_of);
+        // No replica changes what the cluster survives.
+        let voting: Vec<NodeStatus> = nodes.iter().filter(|node| node.capabilities().votes).cloned().collect();
+        let mut cluster = cluster_status(state, view, &voting, idle.as_deref(), election, readiness_of);
 
         let me = self.cluster.local_node.name.as_str();
         let of_members = member_warnings(state, me, cluster.majority, nodes, |node| peers_reaching(node, state, view));
         findings.problems.splice(0..0, of_members);
 
-        self.streaming.observe(view.now, streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(active)));
+        let replicas = || nodes.iter().filter(|node| node.capabilities().is_replica() && node.is_reachable);
+        let streaming_replicas = replicas().filter(|node| node.streams_from.is_some()).map(|node| node.id);
+        let streaming_members = streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(active));
+        self.streaming.observe(view.now, streaming_members.chain(streaming_replicas));
+        let idle_replicas = replicas().filter(|node| !self.streaming.has_streamed_recently(node.id));
+        findings.add(idle_replicas.filter(|_| streaming.is_some()).map(replica_not_streaming_warning));
+
         let expected = idle.iter().flatten().filter(|node| node.held_back_on.is_none());
         let overdue: Vec<_> = expected.filter(|node| !self.streaming.has_streamed_recently(node.id)).collect();
         findings.add(overdue.iter().map(|node| not_streaming_warning(node, view.has_database())));
@@ -1035,6 +1048,10 @@ fn node_status(
         postgres_failure: None,
         obstacles: None,
         held_back_on: None,
+        streams_from: report
+            .filter(|_| is_reachable)
+            .and_then(|report| report.replica?.source)
+            .map(|source| member_name(source, &cluster.store.state())),
         zone: zones_of(&cluster.store.state()).of(member.id).map(ToString::to_string),
         // A node knows only its own health checks.
         checks: BTreeMap::new(),
@@ -1207,7 +1224,7 @@ fn has_newer_assignment(peer: &PeerView, own: Generation, now: BootTime, timing:
 /// On the active node, returns the note that WAL is no longer retained for an unreachable member. PostgreSQL drops all
 /// of it at once.
 fn dropped_wal_note(node: &NodeStatus) -> Option<String> {
-    let is_given_up = node.capabilities().holds_data
+    let is_given_up = node.capabilities().holds_database
         && !node.is_reachable
         && node.heard_ms_ago.is_some()
         && node.held_back_on.is_none()
@@ -1232,6 +1249,7 @@ pub(crate) mod tests {
         NodeStatus {
             held_back_on: None,
             zone: None,
+            streams_from: None,
             id: NodeId(id),
             name: format!("n{id}"),
             address: String::new(),

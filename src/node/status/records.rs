@@ -69,6 +69,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<TlsRecord>,
     check::<WayBackFault>,
     check::<Zones>,
+    check::<crate::cluster::replicas::FutureReplicas>,
 ];
 
 /// Returns the error of decoding the named record of type `T`.

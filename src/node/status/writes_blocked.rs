@@ -290,7 +290,7 @@ fn diagnose_no_quorum(
     assignment: &Assignment,
 ) -> WritesBlocked {
     let me = &status.me;
-    let lost: Vec<_> = status.nodes.iter().filter(|node| !node.is_reachable).collect();
+    let lost: Vec<_> = status.nodes.iter().filter(|node| !node.is_reachable && node.capabilities().votes).collect();
     let lost_names = join_node_names(lost.iter().copied());
     let reachable = |node: &&NodeId| status.nodes.iter().any(|known| known.id == **node && known.is_reachable);
     let counts = assignment.voter_sets.iter().map(|voters| (voters.iter().filter(reachable).count(), voters.len()));
@@ -303,7 +303,11 @@ fn diagnose_no_quorum(
     let moved = format!("`hasup nodes moved {}`", moves.join(" "));
     // `hasup recover` needs a complete database, and insists on the node with the most WAL.
     let complete = |node: &&NodeStatus| facts.reports.get(&node.id).is_some_and(|it| has_complete_database(it));
-    let survivor = status.nodes.iter().filter(complete).max_by_key(|node| (node.timeline, node.lsn, node.name == *me));
+    let survivor = status
+        .nodes
+        .iter()
+        .filter(complete)
+        .max_by_key(|node| (node.capabilities().holds_data, node.timeline, node.lsn, node.name == *me));
     let last_resort = match survivor {
         _ if facts.is_agent => {
             "switch them off, and use `raft/peers.json` or `hasup recover`: see `hasup manual consul-cluster`"

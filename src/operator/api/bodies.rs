@@ -60,6 +60,9 @@ pub struct NodeBody {
     /// The node's zone. An empty text removes it. Since 0.24.0.
     #[serde(default)]
     pub zone: Option<String>,
+    /// Whether the node is a replica instead of a data node. Since 0.24.0.
+    #[serde(default)]
+    pub replica: Option<bool>,
 }
 
 /// A change of the receiving node's mode.

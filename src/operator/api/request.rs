@@ -55,7 +55,7 @@ pub enum NodeRequest {
         /// A request with `true` is refused, as hasup has no promotion that may lose acknowledged commits.
         force: bool,
     },
-    /// Change a node's priority, `nofailover` mark or zone. A field that is `None` stays unchanged.
+    /// Change a node's priority, `nofailover` mark, zone or kind. A field that is `None` stays unchanged.
     NodesSet {
         name: String,
         priority: Option<u32>,
@@ -63,6 +63,8 @@ pub enum NodeRequest {
         nofailover: Option<bool>,
         /// The node's zone. An empty text removes it.
         zone: Option<String>,
+        /// Whether the node is a replica instead of a data node.
+        replica: Option<bool>,
     },
     /// Change the mode of the receiving node, with a switchover if the mode requires one.
     ModeSet { mode: NodeMode },

@@ -213,13 +213,15 @@ mirror! {
 }
 
 mirror! {
-    /// The kind of a cluster member: a data node or a witness.
+    /// The kind of a cluster member: a data node, a witness or a replica.
     #[schema(rename_all = "snake_case")]
     enum MemberKind = hasup_ha::record::MemberKind {
         /// Runs PostgreSQL, and votes unless it is a spare.
         Data,
         /// Votes, but runs no PostgreSQL.
         Witness,
+        /// Serves reads, but never votes, confirms commits or becomes active. Since 0.24.0.
+        Replica,
     }
 }
 

@@ -339,7 +339,7 @@ pub struct NodeStatus {
     pub api_address: String,
     /// The address at which clients reach PostgreSQL, as `host:port`.
     pub postgres_address: String,
-    /// Whether the member holds data or is a witness.
+    /// Whether the member is a data node, a witness or a replica.
     #[schema(value_type = schemas::MemberKind)]
     pub kind: MemberKind,
     /// The member's state. `None` (`unknown` in JSON) while it is unreachable.
@@ -399,6 +399,9 @@ pub struct NodeStatus {
     /// The member's zone, if it has one. Since 0.24.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
+    /// The name of the node from which a replica streams. `None` if it does not, and for other members. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streams_from: Option<String>,
 }
 
 impl NodeStatus {
@@ -412,7 +415,7 @@ impl NodeStatus {
     pub fn describe_readiness(&self) -> Option<String> {
         match self.obstacles.as_deref() {
             Some(obstacles @ [_, ..]) => Some(describe_obstacles(obstacles)),
-            _ if !self.capabilities().holds_data || self.state == Some(NodeState::Active) => None,
+            _ if !self.capabilities().holds_database || self.state == Some(NodeState::Active) => None,
             Some([]) => Some("ready".to_owned()),
             None => Some("unknown".to_owned()),
         }
@@ -442,6 +445,7 @@ impl NodeStatus {
     pub fn describe_state(&self) -> String {
         match self.held_back_on {
             Some(major) if self.state == Some(NodeState::Rejoining) => format!("held back on {major}"),
+            _ if self.capabilities().is_replica() && self.state == Some(NodeState::Standby) => "replica".to_owned(),
             _ => self.state_name().to_owned(),
         }
     }
@@ -666,6 +670,11 @@ impl Status {
     /// Returns the member named `name`.
     pub fn node(&self, name: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.name == name)
+    }
+
+    /// Returns the members that may vote, which are all but the replicas.
+    pub fn voting_nodes(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.iter().filter(|node| node.capabilities().votes)
     }
 
     /// Returns the member that is held back on the former major version of PostgreSQL, and that version.

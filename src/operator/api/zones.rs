@@ -42,7 +42,8 @@ impl ZoneStatus {
 
 /// Returns the sentence that explains how the predictions treat those of `nodes` that have no zone, if there are any.
 pub fn describe_nodes_without_zone(nodes: &[NodeStatus]) -> Option<String> {
-    let names: Vec<&str> = nodes.iter().filter(|node| node.zone.is_none()).map(|node| node.name.as_str()).collect();
+    let counts = |node: &&NodeStatus| node.zone.is_none() && node.capabilities().votes;
+    let names: Vec<&str> = nodes.iter().filter(counts).map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
             "Nodes without a zone count as lost with every zone: {}. `hasup nodes set NODE zone=NAME` sets one.",

@@ -117,7 +117,7 @@ pub struct NodeFlags {
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     /// Mode of this node: auto, standby or hot_standby (may become active), master (preferred), hot_backup (never
-    /// becomes active automatically), or witness (no PostgreSQL); default: auto
+    /// becomes active automatically), witness (no PostgreSQL), or replica (only serves reads); default: auto
     #[arg(long, value_name = "MODE")]
     pub mode: Option<String>,
     /// The rack, room or availability zone that this machine is in; see `hasup manual zones`
@@ -126,6 +126,9 @@ pub struct NodeFlags {
     /// The same as --mode witness: the node votes, but runs no PostgreSQL
     #[arg(long)]
     pub witness: bool,
+    /// The same as --mode replica: the node serves reads, but never votes, confirms commits or takes over
+    #[arg(long, conflicts_with_all = ["mode", "witness"])]
+    pub replica: bool,
     /// Run a cluster without PostgreSQL, for services, addresses, files and keys; a joining node learns this from its
     /// token
     #[arg(long)]
@@ -676,12 +679,13 @@ pub enum NodesCommand {
     ///
     /// Each node must present its certificate at the new address, and must no longer answer at the old one.
     Moved(super::commands::moved::MovedFlags),
-    /// Set a node's priority or zone, or exclude it from failover
+    /// Set a node's priority or zone, or make it a replica
     Set {
         /// The node to change
         node: String,
         /// priority=N (among nodes with equally recent data, the highest wins), nofailover=true|false (true: the
-        /// node never becomes active), or zone=NAME (without a name: no zone)
+        /// node never becomes active), zone=NAME (without a name: no zone), or replica=true|false (true: the node only
+        /// serves reads)
         #[arg(required = true, value_name = "KEY=VALUE")]
         changes: Vec<String>,
     },

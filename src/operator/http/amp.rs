@@ -56,8 +56,13 @@ async fn set_amp_priority(State(api): State<Api>, node: NodeClient, input: AmpIn
         .map_err(|_| bad_request(&format!("`{text}` is not a valid priority: use a non-negative integer")))?;
     let status = api.handle.status();
     let previous = status.node(&status.me).map(|node| node.priority);
-    let request =
-        NodeRequest::NodesSet { name: status.me.clone(), priority: Some(priority), nofailover: None, zone: None };
+    let request = NodeRequest::NodesSet {
+        name: status.me.clone(),
+        priority: Some(priority),
+        nofailover: None,
+        zone: None,
+        replica: None,
+    };
     Ok(perform(&api, &node, request, Json(previous)).await)
 }
 
@@ -202,7 +207,13 @@ mod tests {
                 HA_PRIORITY_PATH,
                 "priority=5",
                 "null",
-                NodeRequest::NodesSet { name: "n1".to_owned(), priority: Some(5), nofailover: None, zone: None },
+                NodeRequest::NodesSet {
+                    name: "n1".to_owned(),
+                    priority: Some(5),
+                    nofailover: None,
+                    zone: None,
+                    replica: None,
+                },
             ),
             (CLEAR_STATES_PATH, "", "", clear(&[])),
             (CLEAR_NODE_STATE_PATH, "nodeId=n2", "", clear(&["n2"])),

@@ -387,7 +387,12 @@ fn amp_states(status: &Status, is_active: bool) -> Value {
                 own_amp_state(status, is_active)
             } else if let Some(state) = node.state.filter(|_| node.is_reachable) {
                 let is_master = state == NodeState::Active && status.active.as_ref() == Some(&node.name);
-                amp_state(state, is_master, state == NodeState::Standby, node.nofailover)
+                amp_state(
+                    state,
+                    is_master,
+                    state == NodeState::Standby,
+                    node.nofailover || node.capabilities().is_replica(),
+                )
             } else {
                 "FAILED"
             };
@@ -647,6 +652,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
             obstacles: None,
             held_back_on: None,
             zone: None,
+            streams_from: None,
         }
     }
 

@@ -163,7 +163,13 @@ async fn action_needs_an_operator_on_this_nodes_own_page() {
         ("promote?from=n1&node=n3", NodeRequest::Promote { node: name("n3"), force: false }),
         (
             "priority?node=n3&priority=7&nofailover=on",
-            NodeRequest::NodesSet { name: name("n3"), priority: Some(7), nofailover: Some(true), zone: None },
+            NodeRequest::NodesSet {
+                name: name("n3"),
+                priority: Some(7),
+                nofailover: Some(true),
+                zone: None,
+                replica: None,
+            },
         ),
         ("pause?seconds=0", NodeRequest::Pause { lasts: None }),
         ("resume", NodeRequest::Resume),

@@ -112,6 +112,7 @@ pub(super) async fn perform(visit: &Visit<'_>, path: &str) -> Result<Outcome, Ap
             priority: Some(field(query, "priority")?),
             nofailover: Some(query.has_flag("nofailover")),
             zone: None,
+            replica: None,
         },
         "pause" => {
             NodeRequest::Pause { lasts: Some(Duration::from_secs(field(query, "seconds")?)).filter(|it| !it.is_zero()) }
@@ -158,7 +159,7 @@ fn role_change_effects(status: &Status) -> Vec<(Tone, String)> {
 }
 
 fn switchover(status: &Status) -> Confirmation {
-    let standbys = status.nodes.iter().filter(|node| node.state == Some(NodeState::Standby));
+    let standbys = status.voting_nodes().filter(|node| node.state == Some(NodeState::Standby));
     let fields = html! {
         (hidden_field("from", status.active.as_deref().unwrap_or_default()))
         label { "New active node"

@@ -24,7 +24,7 @@ pub(super) async fn render(visit: &Visit<'_>) -> Page {
     }
 
     let chosen = visit.query.get("node");
-    let data_nodes = status.nodes.iter().filter(|node| node.capabilities().holds_data);
+    let data_nodes = status.nodes.iter().filter(|node| node.capabilities().holds_database);
     let tools = html! {
         nav.segments aria-label="Node" {
             a href=(url("database", &[])) aria-current=[chosen.is_none().then_some("true")] { "Active node" }

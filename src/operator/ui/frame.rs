@@ -191,7 +191,7 @@ fn alerts(status: &Status) -> Html {
             }))
         }
         @if let Some(active) = other_active {
-            @let is_witness = status.node(me).is_some_and(|node| !node.capabilities().holds_data);
+            @let is_witness = status.node(me).is_some_and(|node| !node.capabilities().holds_database);
             @let role = if is_witness { "a witness" } else { "not the active node" };
             div #standby {
                 (banner(Tone::Info, &format!("{me} is {role}."), html! {

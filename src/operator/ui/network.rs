@@ -43,6 +43,8 @@ fn describe_link(status: &Status, from: &NodeStatus, to: &NodeStatus) -> (&'stat
         ("broken", "no contact")
     } else if reports == [None, None] {
         ("unknown", "unknown")
+    } else if to.streams_from.as_ref() == Some(&from.name) {
+        ("stream", "replica")
     } else if !is_source || !status.links.streaming.contains(&to.id) {
         ("contact", "")
     } else if status.cluster.no_database {
@@ -57,7 +59,7 @@ fn describe_link(status: &Status, from: &NodeStatus, to: &NodeStatus) -> (&'stat
 /// Draws the members on an ellipse with the active node at the top, and a line between each pair.
 pub(super) fn diagram(status: &Status) -> Html {
     let mut nodes: Vec<&NodeStatus> = status.nodes.iter().collect();
-    nodes.sort_by_key(|node| status.active.as_ref() != Some(&node.name));
+    nodes.sort_by_key(|node| (status.active.as_ref() != Some(&node.name), node.capabilities().is_replica()));
     if nodes.is_empty() {
         return empty("No members are known yet.");
     }

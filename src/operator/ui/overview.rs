@@ -69,7 +69,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             }
             @if status.cluster.paused.is_some() { a.button href="/ui/actions/resume" { "Resume failover" } }
             @else { a.button href="/ui/actions/pause" { "Pause failover" } }
-            @if status.nodes.len() > 1 { a.button.primary href="/ui/actions/switchover" { "Switch over" } }
+            @if status.voting_nodes().count() > 1 { a.button.primary href="/ui/actions/switchover" { "Switch over" } }
         }
     };
     let operations: Vec<String> = status.operations.iter().map(ToString::to_string).collect();
@@ -177,7 +177,8 @@ fn nodes(status: &Status, can_act: bool) -> Html {
             },
             html! {
                 (badge(tone, &state))
-                @if can_act && node.state == Some(NodeState::Standby) {
+                @if let Some(source) = &node.streams_from { small { "from " (source) } }
+                @if can_act && node.state == Some(NodeState::Standby) && node.capabilities().holds_data {
                     " " a.button.small href=(action("actions/promote")) aria-label={ "Promote " (node.name) } {
                         "Promote"
                     }
@@ -186,7 +187,7 @@ fn nodes(status: &Status, can_act: bool) -> Html {
             readiness(node),
             lag_of(status, node).map_or_else(dash, |lag| text(ByteSize(lag))),
             html! {
-                @if can_act {
+                @if node.capabilities().is_replica() { (dash()) } @else if can_act {
                     a href=(action("actions/priority")) title="Change the priority"
                         aria-label={ "Priority " (node.priority) " of " (node.name) ", change" } { (node.priority) }
                 } @else { (node.priority) }

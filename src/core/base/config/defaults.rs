@@ -91,7 +91,7 @@ pub const SETTINGS: &[SettingDefinition] = &[
         "mode",
         SettingType::Text,
         "auto",
-        "how this node takes part: auto, master, standby, hot_standby, hot_backup or witness",
+        "how this node takes part: auto, master, standby, hot_standby, hot_backup, witness or replica",
     ),
     define_setting("zone", SettingType::Text, "", "the rack, room or availability zone that this machine is in"),
     define_setting("witness", SettingType::Bool, "false", "make this node a witness: it votes, but runs no PostgreSQL"),

@@ -20,6 +20,8 @@ pub enum NodeMode {
     HotBackup,
     /// The node votes but has no database.
     Witness,
+    /// The node joins as a replica, which only serves reads.
+    Replica,
 }
 
 /// Error returned when a string is not a valid node mode.
@@ -29,7 +31,7 @@ pub struct NodeModeError;
 
 impl NodeMode {
     /// The list of all node modes, for use in error messages.
-    pub const NAMES: &'static str = "auto, master, standby, hot_standby, hot_backup or witness";
+    pub const NAMES: &'static str = "auto, master, standby, hot_standby, hot_backup, witness or replica";
 }
 
 impl FromStr for NodeMode {
@@ -44,6 +46,7 @@ impl FromStr for NodeMode {
             // A disabled AMP keeps running but is not a failover candidate.
             "hot_backup" | "disabled" => Self::HotBackup,
             "witness" => Self::Witness,
+            "replica" => Self::Replica,
             _ => return Err(NodeModeError),
         })
     }
@@ -58,6 +61,7 @@ impl fmt::Display for NodeMode {
             Self::HotStandby => "hot_standby",
             Self::HotBackup => "hot_backup",
             Self::Witness => "witness",
+            Self::Replica => "replica",
         })
     }
 }
@@ -75,6 +79,7 @@ mod tests {
             NodeMode::HotStandby,
             NodeMode::HotBackup,
             NodeMode::Witness,
+            NodeMode::Replica,
         ] {
             assert_eq!(mode.to_string().parse(), Ok(mode));
             assert_eq!(mode.to_string().to_ascii_uppercase().parse(), Ok(mode));

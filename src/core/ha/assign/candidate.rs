@@ -155,7 +155,8 @@ fn awaited_preferred_standby(
 }
 
 fn is_possible_successor(planner: &LeaderPlanner<'_>, node: NodeId, member: &MemberView, report: &NodeReport) -> bool {
-    node != planner.a.node && member.is_reachable && report.data.is_some_and(|data| data.is_intact)
+    let has_data = member.capabilities().holds_data && report.data.is_some_and(|data| data.is_intact);
+    node != planner.a.node && member.is_reachable && has_data
 }
 
 pub(super) fn preference(planner: &LeaderPlanner<'_>, node: NodeId) -> CandidatePreference {

@@ -56,7 +56,7 @@ impl NonActivePlanner<'_> {
         } else if let Some(generation) = self.unresigned_generation() {
             draft.add_step(Step::PersistResignation { generation, reason: ResignReason::Restarted });
         }
-        if !is_former && view.persistent.barred < generation && self.must_revoke() {
+        if !is_former && !view.is_replica() && view.persistent.barred < generation && self.must_revoke() {
             draft.add_step(Step::PersistRevocation { generation });
             if self.revocation_stops_receiver() {
                 self.stop_wal_receiver(generation, draft);
@@ -235,7 +235,7 @@ impl NonActivePlanner<'_> {
 
     fn state(&self) -> NodeState {
         let view = self.view;
-        if !view.holds_data() {
+        if !view.holds_database() {
             return NodeState::Witness;
         }
         let hears_majority = self.reaches_majority(|peer| peer.is_recently_reachable(view.now));
@@ -265,7 +265,7 @@ impl NonActivePlanner<'_> {
     /// effects (L8).
     fn update_suspicion(&self, is_former: bool, draft: &mut PlanBuilder<'_>) {
         let view = self.view;
-        if is_former {
+        if is_former || view.is_replica() {
             return;
         }
         let until = self.promise_end();
@@ -337,7 +337,7 @@ impl NonActivePlanner<'_> {
         let under = view.persistent.barred.max(view.persistent.resigned);
         draft.add_wait_reason(NodeWaitReason::NextAssignment { barred: self.a.generation });
         draft.grants = self.grant_after_revocation();
-        if !view.holds_data() || view.persistent.data == DataState::Empty || !view.has_database() {
+        if !view.holds_database() || view.persistent.data == DataState::Empty || !view.has_database() {
             return;
         }
         let is_open = view.postgres.follows.is_some() || view.postgres.has_receiver;
@@ -398,8 +398,8 @@ impl NonActivePlanner<'_> {
             draft.add_step(Step::PersistAcknowledged { generation });
             return;
         }
-        draft.grants = Some((self.a.node, generation));
-        if !view.holds_data() || !view.has_database() {
+        draft.grants = (!view.is_replica()).then_some((self.a.node, generation));
+        if !view.holds_database() || !view.has_database() {
             return;
         }
         if let Some(job) = view.running_job() {
@@ -408,6 +408,11 @@ impl NonActivePlanner<'_> {
         }
         if view.is_stopped_during_pause() {
             keep_stopped_during_pause(draft);
+            return;
+        }
+        if view.is_replica() && self.has_source_of_newer_assignment() {
+            // That source may already send a timeline that the stored assignment does not know, and which is no divergence.
+            self.keep_postgres_running(draft);
             return;
         }
         match view.persistent.data {
@@ -429,6 +434,17 @@ impl NonActivePlanner<'_> {
             }
             DataState::Intact => self.follow_if_possible(draft),
         }
+    }
+
+    /// Returns whether this node streams from a node that has applied a newer assignment.
+    fn has_source_of_newer_assignment(&self) -> bool {
+        let source = self.view.postgres.follows.and_then(|followed| self.view.heartbeats.peers.get(&followed.node));
+        source.is_some_and(|peer| peer.report.record > self.a.generation)
+    }
+
+    /// Returns the node to stream from: the active node, or a standby that a replica has chosen.
+    fn source(&self) -> NodeId {
+        self.view.replica_source.unwrap_or(self.a.node)
     }
 
     /// Returns this node's ID with its current data incarnation.
@@ -529,7 +545,7 @@ impl NonActivePlanner<'_> {
         let view = self.view;
         let Some(set) = self.a.commit_sets.last() else { return false };
         // Give returning nodes a short time to report.
-        if set.k == 0 || view.now < self.assignment_applied_at() + view.timing.lease {
+        if set.k == 0 || view.is_replica() || view.now < self.assignment_applied_at() + view.timing.lease {
             return false;
         }
         let position = view.postgres.position;
@@ -625,21 +641,16 @@ impl NonActivePlanner<'_> {
     }
 
     /// Returns whether the active node confirms that this node's current data incarnation is streaming. The WAL
-    /// receiver reports streaming before it really is.
+    /// receiver reports streaming before it really is. No node lists a replica, on whose data nothing relies.
     fn is_streaming_confirmed(&self) -> bool {
-        let me = self.own_data_member();
-        self.view.postgres.is_streaming
-            && self
-                .view
-                .heartbeats
-                .peers
-                .get(&self.a.node)
-                .is_some_and(|peer| peer.report.active.as_ref().is_some_and(|active| active.streaming.contains(&me)))
+        let active = self.view.heartbeats.peers.get(&self.a.node).and_then(|peer| peer.report.active.as_ref());
+        let is_listed = active.is_some_and(|active| active.streaming.contains(&self.own_data_member()));
+        self.view.postgres.is_streaming && (is_listed || self.view.is_replica())
     }
 
     fn is_following(&self) -> bool {
         let is_current = |followed: &ReplicationSource| {
-            followed.node == self.a.node
+            followed.node == self.source()
                 && followed.generation >= self.a.promoted
                 && followed.generation > self.view.persistent.barred
         };
@@ -658,10 +669,10 @@ impl NonActivePlanner<'_> {
         let is_answered = |peer: &PeerView| peer.is_fresh(self.view.now, &self.view.timing);
         if self.view.address_claim == RecordedAddressStatus::Moved {
             draft.add_wait_reason(NodeWaitReason::AddressUpdate);
-        } else if !self.view.heartbeats.peers.get(&self.a.node).is_some_and(is_answered) {
-            draft.add_wait_reason(NodeWaitReason::HeartbeatResponse { node: self.a.node });
+        } else if !self.view.heartbeats.peers.get(&self.source()).is_some_and(is_answered) {
+            draft.add_wait_reason(NodeWaitReason::HeartbeatResponse { node: self.source() });
         } else {
-            draft.add_step(Step::Follow(ReplicationSource { node: self.a.node, generation: self.a.generation }));
+            draft.add_step(Step::Follow(ReplicationSource { node: self.source(), generation: self.a.generation }));
         }
     }
 

@@ -44,7 +44,7 @@ pub fn abandoned_removal(goals: &OperatorGoals, assignment: Option<&Assignment>)
 /// The facts from which the remaining copies of the database are counted.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaView<'a> {
-    /// The members that are no witnesses.
+    /// The members that are neither witnesses nor replicas.
     pub data_nodes: &'a BTreeSet<NodeId>,
     pub assignment: Option<&'a Assignment>,
     pub goals: &'a OperatorGoals,

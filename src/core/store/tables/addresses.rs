@@ -34,7 +34,9 @@ pub struct FormerAddresses {
 /// Returns the `host:port` of every PostgreSQL server that is advertised to clients.
 pub fn client_addresses(state: &ReplicatedState) -> Vec<String> {
     // A member whose address was taken over by another has no address.
-    let is_told = |member: &&Arc<Member>| member.runs_postgres() && !member.postgres_host.is_empty();
+    let is_told = |member: &&Arc<Member>| {
+        member.runs_postgres() && member.capabilities().holds_data && !member.postgres_host.is_empty()
+    };
     let data = state.members.values().filter(is_told);
     data.map(|member| format!("{}:{}", member.postgres_host, member.postgres_port)).collect()
 }

@@ -204,8 +204,12 @@ impl DigestEncoder {
     }
 
     fn member(&mut self, member: &Member) {
-        let is_witness = member.kind == MemberKind::Witness;
-        self.numbers(&[member.id.0, is_witness.into(), member.priority.into(), member.nofailover.into()]);
+        let kind = match member.kind {
+            MemberKind::Data => 0,
+            MemberKind::Witness => 1,
+            MemberKind::Replica => 2,
+        };
+        self.numbers(&[member.id.0, kind, member.priority.into(), member.nofailover.into()]);
         self.bytes(member.name.as_str().as_bytes()).bytes(&member.pulse_key).bytes(member.version.as_bytes());
         self.bytes(member.api_address.as_bytes()).bytes(member.postgres_host.as_bytes());
         self.numbers(&[member.postgres_port.into()]).list(&member.peer_addresses, |out, address| {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, NodeId};
-use hasup_ha::record::{ClusterOptions, HistoryEvent, Member, OperatorGoals};
+use hasup_ha::record::{ClusterOptions, HistoryEvent, Member, MemberKind, OperatorGoals};
 use hasup_ha::recovery::assignment_after_recovery;
 
 use super::records::{self, StoredRecord};
@@ -30,7 +30,7 @@ pub struct RecoverySurvivor {
 }
 
 /// Starts a new cluster epoch at Raft log index `index`, with the survivor as the only member and, unless it is a
-/// witness, the active node. The other members are recorded as excluded in `left_behind`.
+/// witness, the active node. A replica becomes a data node. The other members are recorded as excluded in `left_behind`.
 ///
 /// # Errors
 /// Fails without changing anything if the survivor is not a member or the cluster has no identity.
@@ -39,7 +39,8 @@ pub fn recover(state: &mut ReplicatedState, index: u64, survivor: &RecoverySurvi
     let own = state.members.get(&node).map(Arc::as_ref).or(survivor.member.as_ref());
     let own = own.ok_or("this node is not a member of the cluster")?;
     // No other node could take the role if this PostgreSQL stopped: the others join with a base backup of it.
-    let own = Arc::new(Member { nofailover: false, ..own.clone() });
+    let kind = if own.capabilities().is_replica() { MemberKind::Data } else { own.kind };
+    let own = Arc::new(Member { kind, nofailover: false, ..own.clone() });
     let mut identity = (*state.identity.as_ref().ok_or("the cluster was never initialized")?.value).clone();
     identity.generation = survivor.generation;
     state.identity = Some(Versioned { value: Arc::new(identity), index });

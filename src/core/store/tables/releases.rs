@@ -64,6 +64,10 @@ pub(super) fn check_member_can_read_state(state: &ReplicatedState, member: &Memb
         (Gate::IndexedRestore, state.table.restored_at() > 0),
         (Gate::NamedRecords, !state.records.is_empty()),
         (Gate::RaisedReplicationLimits, has_raised_limits),
+        (
+            Gate::Replicas,
+            state.members.values().chain(state.left_behind.values()).any(|it| it.capabilities().is_replica()),
+        ),
         (Gate::DatabaseService, DATABASE_SERVICE_RECORDS.iter().any(|name| state.records.contains_key(*name))),
     ];
     let kinds = GATED_KINDS.map(|(kind, gate)| (gate, state.catalog.access.all(kind).next().is_some()));

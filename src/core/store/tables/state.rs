@@ -7,6 +7,7 @@ use std::sync::Arc;
 use hasup_base::config::ClusterPostgresConfig;
 use hasup_base::gate::Gate;
 use hasup_base::types::{ClusterEpoch, NodeId, NodeName};
+use hasup_ha::operations::membership::assignment_depends_on;
 use hasup_ha::record::{
     Assignment, ClusterIdentity, ClusterOptions, ClusterSecrets, HistoryEvent, JoinToken, Member, OperatorGoals,
 };
@@ -357,6 +358,11 @@ impl ReplicatedState {
         if !self.members.contains_key(&assignment.node) {
             return Err(CommandRejection::UnknownMember { id: assignment.node }.into());
         }
+        // The leader may have planned this before a data node became a replica (L37).
+        let mut replicas = self.members.values().filter(|member| member.capabilities().is_replica());
+        if let Some(replica) = replicas.find(|replica| assignment_depends_on(assignment, replica.id)) {
+            return Err(CommandRejection::MemberInSets { id: replica.id }.into());
+        }
         if let Some(old) = &self.assignment {
             // Within a generation, only the sets and `opened` may change. A generation has one node and is never
             // reused.
@@ -412,8 +418,14 @@ impl ReplicatedState {
     }
 
     fn change_member(&mut self, index: u64, member: &Member) -> Result<(), NotApplied> {
-        if !self.members.contains_key(&member.id) {
+        let Some(before) = self.members.get(&member.id) else {
             return Err(CommandRejection::UnknownMember { id: member.id }.into());
+        };
+        // A replica revokes no generation. Until an assignment is established, a failover also needs the former sets.
+        let becomes_replica = member.capabilities().is_replica() && !before.capabilities().is_replica();
+        let is_needed = self.assignment.as_ref().is_some_and(|it| !it.opened || assignment_depends_on(it, member.id));
+        if becomes_replica && is_needed {
+            return Err(CommandRejection::MemberInSets { id: member.id }.into());
         }
         self.check_unique(member.id, &member.name, &member.peer_addresses)?;
         releases::check_member_can_read_state(self, member)?;
@@ -441,9 +453,7 @@ impl ReplicatedState {
             if record.node == id {
                 return Err(CommandRejection::MemberIsActive { id }.into());
             }
-            let votes = record.voter_sets.iter().any(|set| set.contains(&id));
-            let holds = record.commit_sets.iter().any(|set| set.members.iter().any(|member| member.node == id));
-            if votes || holds {
+            if assignment_depends_on(record, id) {
                 return Err(CommandRejection::MemberInSets { id }.into());
             }
         }

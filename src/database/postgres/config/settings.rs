@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hasup_base::config::{RAISABLE_LIMITS, RaisableLimit, is_managed_by_hasup};
-use hasup_base::types::Generation;
+use hasup_base::types::{Generation, NodeId};
 use hasup_ha::record::{DataMember, SyncStandbySet};
 
 use super::adopted_tls::AdoptedTls;
@@ -267,7 +267,7 @@ pub struct UpstreamConfig {
     pub identity: WalReceiverIdentity,
 }
 
-/// The identity under which a WAL receiver connects: as a regular standby, or only to fetch WAL.
+/// The identity under which a WAL receiver connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalReceiverIdentity {
     /// A regular standby, with the name that synchronous standby sets know it by.
@@ -276,13 +276,18 @@ pub enum WalReceiverIdentity {
     /// be disabled while `synchronous_standby_names` changes. It uses a separate key file, so that the key named by the
     /// generation's old connection string is not recreated.
     Fetch,
+    /// A replica. Commits never wait for its name either (L37), so it has the role of a fetch.
+    Replica(NodeId),
 }
+
+/// The start of the `application_name` of a replica's WAL receiver.
+pub(crate) const REPLICA_NAME_PREFIX: &str = "hasup_replica_";
 
 impl WalReceiverIdentity {
     pub(crate) fn role(self) -> &'static str {
         match self {
             Self::Standby(_) => REPLICATION_ROLE,
-            Self::Fetch => FETCH_ROLE,
+            Self::Fetch | Self::Replica(_) => FETCH_ROLE,
         }
     }
 
@@ -290,12 +295,13 @@ impl WalReceiverIdentity {
         match self {
             Self::Standby(member) => member.to_string(),
             Self::Fetch => "hasup_fetch".to_owned(),
+            Self::Replica(node) => format!("{REPLICA_NAME_PREFIX}n{}", node.0),
         }
     }
 
     pub(crate) fn key_file(self) -> &'static str {
         match self {
-            Self::Standby(_) => STANDBY_KEY_FILE,
+            Self::Standby(_) | Self::Replica(_) => STANDBY_KEY_FILE,
             Self::Fetch => FETCH_KEY_FILE,
         }
     }
@@ -482,6 +488,9 @@ const REJECT_POOL_LOGINS_LINE: &str = "hasup.rejects_pool_logins = on\n";
 /// them, commits would wait for each new one.
 const STANDBY_WAL_KEEP_LINE: &str = "wal_keep_size = 64MB\n";
 
+/// The `dynamic.conf` line that keeps the queries on a replica from holding back VACUUM on the primary.
+const REPLICA_FEEDBACK_LINE: &str = "hot_standby_feedback = off\n";
+
 /// Renders the contents of `dynamic.conf`.
 pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
     // A raised value is meant for consumers, which also need that WAL after a failover.
@@ -502,6 +511,9 @@ pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
     }
     for (name, value) in &dynamic.raised_limits {
         let _infallible = writeln!(text, "{name} = {}", quote_conf_value(value));
+    }
+    if dynamic.primary_conninfo.contains(&format!("application_name='{REPLICA_NAME_PREFIX}")) {
+        text.push_str(REPLICA_FEEDBACK_LINE);
     }
     if dynamic.syncs_slots && !dynamic.primary_conninfo.is_empty() {
         text.push_str(SYNC_SLOTS_LINE);
@@ -608,7 +620,7 @@ pub fn quote_conninfo_value(value: &str) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use hasup_base::types::{DataIncarnation, NodeId};
+    use hasup_base::types::DataIncarnation;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use hasup_base::config::RaisableLimit;
 use serde::Deserialize;
 
 use crate::config::conf_file::ConfFile;
-use crate::config::settings::{FETCH_ROLE, REPLICATION_ROLE};
+use crate::config::settings::{FETCH_ROLE, REPLICA_NAME_PREFIX, REPLICATION_ROLE};
 use crate::{PgError, Postgres};
 
 /// The number of WAL senders that are freed beyond the need, because other consumers compete for them.
@@ -43,7 +43,7 @@ pub async fn usage(postgres: &Postgres, limit: Duration) -> Result<ReplicationUs
     serde_json::from_str(&query.await?).map_err(|error| PgError::UnexpectedResult { what, detail: error.to_string() })
 }
 
-/// Disconnects other consumers if fewer than `needed` WAL senders are free or serve hasup's base backups and WAL
+/// Disconnects other consumers, including replicas, if fewer than `needed` WAL senders are free or serve hasup's base backups and WAL
 /// fetches. Returns `max_wal_senders` if it has disconnected any.
 ///
 /// # Errors
@@ -51,7 +51,8 @@ pub async fn usage(postgres: &Postgres, limit: Duration) -> Result<ReplicationUs
 pub async fn free_wal_senders(postgres: &Postgres, needed: u64, limit: Duration) -> Result<Option<u64>, PgError> {
     let sql = format!(
         "with senders as (
-           select pid, backend_start, coalesce(usename in ('{REPLICATION_ROLE}', '{FETCH_ROLE}'), false) as is_own,
+           select pid, backend_start, coalesce(usename in ('{REPLICATION_ROLE}', '{FETCH_ROLE}'), false)
+               and not starts_with(application_name, '{REPLICA_NAME_PREFIX}') as is_own,
              application_name ~ '^n[0-9]+_i[0-9]+$' as is_standby
            from pg_stat_replication),
          shortage as (

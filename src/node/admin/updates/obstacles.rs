@@ -27,7 +27,8 @@ pub(super) fn cluster_obstacle(
         return Some(Obstacle::problem("the cluster is paused"));
     }
 
-    let nodes = status.nodes.iter().filter(|node| needs_own_health || node.name != status.me);
+    let counts = |node: &&NodeStatus| if node.name == status.me { needs_own_health } else { node.capabilities().votes };
+    let nodes = status.nodes.iter().filter(counts);
     let nodes: Vec<(&NodeStatus, Readiness)> = nodes.map(|node| (node, readiness_of(node.id))).collect();
     if let Some(problem) = nodes.iter().find_map(|(node, readiness)| node_problem(status, node, readiness)) {
         return Some(Obstacle::problem(problem));
@@ -61,7 +62,7 @@ pub(super) fn cluster_obstacle(
 pub(super) fn node_problem(status: &Status, node: &NodeStatus, readiness: &Readiness) -> Option<String> {
     let name = &node.name;
     let is_active = status.active.as_ref() == Some(name);
-    let expected = match node.capabilities().holds_data {
+    let expected = match node.capabilities().holds_database {
         false => NodeState::Witness,
         true if is_active => NodeState::Active,
         true => NodeState::Standby,
@@ -85,7 +86,7 @@ pub(super) fn node_problem(status: &Status, node: &NodeStatus, readiness: &Readi
     if expected != NodeState::Standby {
         return None;
     }
-    if !status.links.streaming.contains(&node.id) {
+    if !status.links.streaming.contains(&node.id) && node.streams_from.is_none() {
         return Some(format!("{name} does not replicate from the active node"));
     }
     if node.lag_bytes.max(node.replay_lag_bytes).is_some_and(|lag| lag > LAG_BYTES_MAX) {

@@ -45,7 +45,7 @@ pub(crate) async fn query_checks(
 ) -> ApiResult {
     let state = cluster.store.state();
     let only = only.map(|name| find_member(&state, name)).transpose()?;
-    if let Some(witness) = only.filter(|member| !member.capabilities().holds_data) {
+    if let Some(witness) = only.filter(|member| !member.capabilities().holds_database) {
         return Err(refusal_error(format!("{} is a witness and holds no database. Nothing was done", witness.name)));
     }
     if let Some(member) = only {
@@ -53,7 +53,7 @@ pub(crate) async fn query_checks(
     }
 
     let held_back = held_back_node(&state);
-    let members = state.members.values().filter(|it| it.capabilities().holds_data && Some(it.id) != held_back);
+    let members = state.members.values().filter(|it| it.capabilities().holds_database && Some(it.id) != held_back);
     let members = members.filter(|member| only.is_none_or(|only| only.id == member.id));
     let nodes = join_all(members.map(|member| query_node(cluster, database, member, starts_check))).await;
     Ok(ApiResponse::PageChecks(PageChecks { nodes }))

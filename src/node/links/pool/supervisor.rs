@@ -952,7 +952,7 @@ impl PoolSupervisor {
     }
 
     fn admit_role(&self, is_admitted: bool) -> Result<(), PoolProblem> {
-        match self.cluster.local_node.holds_data() && !self.id.is_for_reads {
+        match self.cluster.local_node.holds_database() && !self.id.is_for_reads {
             true => access::admit_pool_role(&self.database.postgres, is_admitted).map_err(PoolProblem::Access),
             false => Ok(()),
         }

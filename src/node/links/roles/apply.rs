@@ -152,7 +152,7 @@ async fn make_plan(
 
     let request = RolesPeerRequest::Extensions;
     let held_back = held_back_node(&service.cluster.store.state());
-    let runs_postgres = |member: &Member| member.capabilities().holds_data && Some(member.id) != held_back;
+    let runs_postgres = |member: &Member| service.cluster.is_database_expected(member) && Some(member.id) != held_back;
     let nodes = peer::ask_members::<BTreeMap<String, String>>(service, &request, runs_postgres).await;
     for (name, (version, item)) in &plan.new_extensions {
         for (node, available) in &nodes {

@@ -28,7 +28,7 @@ pub(super) fn judge_members(
     let active_report = active_node.and_then(|node| current_report(node)?.active.as_ref());
     let blocked = link_check::blocked_members(cluster);
 
-    for node in nodes.iter_mut().filter(|node| node.capabilities().holds_data) {
+    for node in nodes.iter_mut().filter(|node| node.capabilities().holds_database) {
         let upstream = active_report.filter(|_| active_node != Some(node.id));
         let readiness = Readiness::judge(NodeObservations {
             report: current_report(node.id),

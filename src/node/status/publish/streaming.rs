@@ -49,6 +49,16 @@ pub(super) fn not_streaming_warning(node: &NodeStatus, has_database: bool) -> Pr
     Problem::new(ProblemCode::StandbyNotStreaming, message).on_node(name)
 }
 
+/// Returns the warning that the reachable replica `node` does not stream.
+pub(super) fn replica_not_streaming_warning(node: &NodeStatus) -> Problem {
+    let (name, state) = (&node.name, node.describe_state());
+    let message = format!(
+        "{name} ({state}) does not stream, so its readers see old data or none. Writes are not affected. `hasup status` \
+         on {name} shows why"
+    );
+    Problem::new(ProblemCode::StandbyNotStreaming, message).on_node(name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,9 +5,11 @@ use hasup_api::status::{ExcludedNode, NodeStatus, PauseStatus};
 use hasup_base::types::{ByteSize, NodeId};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::HeartbeatView;
+use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
 
+use crate::cluster::replicas::stays_as_replica;
 use crate::cluster::zones::zones_of;
 use crate::database::cluster_settings::join_with_and;
 
@@ -62,15 +64,22 @@ pub(super) fn member_warnings(
             // A node without quorum may itself be the partitioned one, and cannot remove members.
             "check that it runs, and the network between the two".to_owned()
         };
-        let spare = if node.is_spare { "it is a spare, so no vote and no write needs it; " } else { "" };
+        let spare = if node.capabilities().is_replica() {
+            "it is a replica, so no vote and no write needs it; "
+        } else if node.is_spare {
+            "it is a spare, so no vote and no write needs it; "
+        } else {
+            ""
+        };
         let from = if others.is_empty() { String::new() } else { format!(" from {me}") };
         let message = format!("{} is unreachable{from}: {spare}{cure}{alone}{kept}", node.name);
         warnings.push(Problem::new(ProblemCode::NodeUnreachable, message).on_node(&node.name));
     }
     // A replacement node is a member alongside the lost one for a while.
     let is_replaced = state.goals.replacing.values().any(Option::is_some);
-    if nodes.len() > 1 && nodes.len().is_multiple_of(2) && !is_replaced {
-        let losses = match nodes.len() / 2 - 1 {
+    let count = voting_members(state).count();
+    if count > 1 && count.is_multiple_of(2) && !is_replaced {
+        let losses = match count / 2 - 1 {
             0 => "no failure".to_owned(),
             1 => "one failure".to_owned(),
             more => format!("{more} failures"),
@@ -78,9 +87,8 @@ pub(super) fn member_warnings(
         let (members, more) =
             if is_agent_cluster(state) { ("servers", "server") } else { ("nodes", "node, or a witness") };
         let message = format!(
-            "an even number of {members} has no advantage: {} survive {losses}, as {} would. Add one more {more}",
-            nodes.len(),
-            nodes.len() - 1
+            "an even number of {members} has no advantage: {count} survive {losses}, as {} would. Add one more {more}",
+            count - 1
         );
         warnings.push(Problem::new(ProblemCode::EvenNodeCount, message));
     }
@@ -103,7 +111,8 @@ pub(super) fn member_warnings(
         warnings.push(Problem::new(ProblemCode::ZoneRefused, message).on_node(name));
     }
     for node in state.goals.removing.iter().filter_map(|node| state.members.get(node)) {
-        let message = format!("{} is being removed", node.name);
+        let stays = stays_as_replica(state, node.id).unwrap_or(false);
+        let message = format!("{} is {}", node.name, if stays { "becoming a replica" } else { "being removed" });
         warnings.push(Problem::new(ProblemCode::NodeBeingRemoved, message).on_node(&node.name));
     }
     // The warnings above already say that the cluster is not whole, and why.
@@ -113,12 +122,17 @@ pub(super) fn member_warnings(
     warnings
 }
 
+/// Returns the members that may vote, which are all but the replicas.
+fn voting_members(state: &ReplicatedState) -> impl Iterator<Item = &Member> {
+    state.members.values().map(AsRef::as_ref).filter(|member| member.capabilities().votes)
+}
+
 /// Returns the warning that the cluster has enough members to survive a failure, but that too few of them vote so far.
 fn too_few_voters_warning(state: &ReplicatedState) -> Option<Problem> {
     // While the voters change, a lease needs a majority of both the old and the new ones.
     let voters = state.assignment.as_ref()?.value.voter_sets.iter().min_by_key(|voters| voters.len())?;
-    (state.members.len() >= 3 && voters.len() < 3).then(|| {
-        let others = state.members.values().filter(|member| !voters.contains(&member.id));
+    (voting_members(state).count() >= 3 && voters.len() < 3).then(|| {
+        let others = voting_members(state).filter(|member| !voters.contains(&member.id));
         let message = format!(
             "{} cannot vote yet, so one failure can stop the cluster. If this lasts, run `hasup status` there",
             join_with_and(others.map(|member| member.name.as_str()))
@@ -130,7 +144,7 @@ fn too_few_voters_warning(state: &ReplicatedState) -> Option<Problem> {
 /// Returns the warning that a recovery has left too few members for a failover, until nodes have joined or an operator
 /// has removed the `excluded` ones.
 pub(super) fn excluded_nodes_warning(state: &ReplicatedState, excluded: &[ExcludedNode]) -> Option<Problem> {
-    let cost = match state.members.len() {
+    let cost = match voting_members(state).count() {
         _ if excluded.is_empty() => return None,
         1 => "Only one node has the data, and none can take over",
         2 => "Two nodes are too few for a failover",

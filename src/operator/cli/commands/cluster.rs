@@ -282,21 +282,23 @@ fn nodes_set_request(node: &str, changes: &[String]) -> Result<NodeRequest, CliE
     let mut priority = None;
     let mut nofailover = None;
     let mut zone = None;
+    let mut replica = None;
     for change in changes {
         let bad = || {
             CliError::Usage(format!(
                 "`{change}` is not a valid change. Nothing was changed. Use priority=N, \
-                nofailover=true or zone=NAME"
+                nofailover=true, zone=NAME or replica=true"
             ))
         };
         match change.split_once('=').ok_or_else(bad)? {
             ("priority", value) => priority = Some(value.parse().map_err(|_| bad())?),
             ("nofailover", value) => nofailover = Some(value.parse().map_err(|_| bad())?),
             ("zone", value) => zone = Some(value.to_owned()),
+            ("replica", value) => replica = Some(value.parse().map_err(|_| bad())?),
             _ => return Err(bad()),
         }
     }
-    Ok(NodeRequest::NodesSet { name: node.to_owned(), priority, nofailover, zone })
+    Ok(NodeRequest::NodesSet { name: node.to_owned(), priority, nofailover, zone, replica })
 }
 
 /// Formats an API response for the terminal.

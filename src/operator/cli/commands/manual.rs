@@ -63,6 +63,7 @@ pages! {
         "applications": "How do I add databases and roles, and rotate a password?",
         "pool": "How do I switch over without errors?",
         "load-balancers": "How does a load balancer find the primary?",
+        "replicas": "How do I add a node that only serves reads?",
         "postgres": "How do I configure PostgreSQL?",
         "upgrade-postgres": "How do I change the major version?",
     }

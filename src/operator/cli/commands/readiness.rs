@@ -59,7 +59,7 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
                 None => removed_since = None,
             }
             // A node that is still taking its base backup does not vote, and the next node waits for it.
-            let is_one_silent = status.nodes.iter().any(|node| !node.is_reachable || is_joining(&status, node));
+            let is_one_silent = status.voting_nodes().any(|node| !node.is_reachable || is_joining(&status, node));
             // A node that has just started has not received heartbeats from all members yet.
             let since = *silent_since.get_or_insert_with(Instant::now);
             silent_since = is_one_silent.then_some(since);
@@ -97,12 +97,16 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
         let raft = status.node(&status.me).map_or(RaftRole::Unknown, |node| node.raft);
         let role = raft.as_str();
         let warnings = status.postgres.warnings.clone().unwrap_or_default();
-        let mut text = format!("{name} has joined: {}, Raft {role}", status.state);
-        if raft == RaftRole::Learner {
-            let nodes = status.nodes.len();
+        let is_replica = status.node(&status.me).is_some_and(|node| node.capabilities().is_replica());
+        let state = if is_replica { "replica" } else { status.state.as_str() };
+        let mut text = format!("{name} has joined: {state}, Raft {role}");
+        if is_replica {
+            text += "\nIt serves reads, also through the read ports of the other nodes. See `hasup manual replicas`";
+        } else if raft == RaftRole::Learner {
+            let nodes = status.voting_nodes().count();
             let fewer = nodes.saturating_sub(1);
-            let late = status.nodes.iter().find(|node| is_joining(&status, node));
-            text += &match status.nodes.iter().find(|node| !node.is_reachable) {
+            let late = status.voting_nodes().find(|node| is_joining(&status, node));
+            text += &match status.voting_nodes().find(|node| !node.is_reachable) {
                 None if late.is_some() => {
                     let name = late.map_or("", |node| node.name.as_str());
                     format!("\nIt does not vote yet. It becomes a voter once {name} has joined")
@@ -118,7 +122,7 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
                 }
             };
         }
-        if status.state == NodeState::Standby && config.has_database {
+        if status.state == NodeState::Standby && config.has_database && !is_replica {
             let address = status.node(&status.me).map_or("", |node| node.postgres_address.as_str());
             text += &format!(
                 "\nClients find it only if their connection string names {address}: `hasup dsn` prints the new one"
@@ -173,9 +177,9 @@ pub(super) fn has_joined(status: &Status, one_is_gone: bool) -> bool {
     let is_changing = !one_is_gone && status.problems.iter().any(|problem| problem.code == ProblemCode::TooFewVoters);
     let is_voter = matches!(me.raft, RaftRole::Leader | RaftRole::Follower) && !is_changing;
     // A witness has no database to wait for, and gets here before it has heard from any peer.
-    let hears_all = status.nodes.iter().all(|node| node.is_reachable);
-    let may_stay_learner =
-        me.raft == RaftRole::Learner && (one_is_gone || (hears_all && status.nodes.len().is_multiple_of(2)));
+    let hears_all = status.voting_nodes().all(|node| node.is_reachable);
+    let is_spare = hears_all && status.voting_nodes().count().is_multiple_of(2);
+    let may_stay_learner = me.raft == RaftRole::Learner && (one_is_gone || is_spare || !me.capabilities().votes);
     serves && !status.postgres.rejects_clients && (is_voter || may_stay_learner)
 }
 

@@ -147,7 +147,8 @@ async fn wait_until_voting(config: &NodeConfig) -> Result<(), CliError> {
         if let Ok(status) = own.status().await
             && let Some(me) = status.node(&status.me)
         {
-            let is_spare = me.raft == RaftRole::Learner && status.nodes.len().is_multiple_of(2);
+            let is_spare = me.raft == RaftRole::Learner
+                && (!me.capabilities().votes || status.voting_nodes().count().is_multiple_of(2));
             if is_spare || matches!(me.raft, RaftRole::Leader | RaftRole::Follower) {
                 return Ok(());
             }

@@ -25,8 +25,10 @@ pub(crate) async fn run(cli: &Cli, name: &str, out: OutputWriter) -> Result<(), 
     let secret = declared::append_root_token_part_if_supported(cli, &client, &token.join_token).await?;
     let status = client.status().await?;
     let member = status.node(&status.me).map_or("", |node| node.address.as_str());
-    let is_witness = status.node(name).is_some_and(|node| !node.capabilities().holds_data);
+    let is_witness = status.node(name).is_some_and(|node| !node.capabilities().holds_database);
+    let is_replica = status.node(name).is_some_and(|node| node.capabilities().is_replica());
     let (what, flag) = match (is_witness, status.cluster.no_database) {
+        _ if is_replica => ("PostgreSQL and hasup", " --replica"),
         (true, _) => ("hasup", " --witness"),
         (false, true) => ("hasup", ""),
         (false, false) => ("PostgreSQL and hasup", ""),

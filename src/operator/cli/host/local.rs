@@ -239,6 +239,7 @@ const PATH_SETTINGS: [&str; 4] = ["data_dir", "run_dir", "postgres.data_dir", "p
 
 fn flag_settings(reach: &GlobalFlags, node: &NodeFlags) -> Vec<(String, String, String)> {
     let witness = node.witness.then(|| "true".to_owned());
+    let replica = node.replica.then(|| "replica".to_owned());
     let no_postgres = node.no_postgres.then(|| "true".to_owned());
     let given = [
         ("--data-dir", "data_dir", &reach.data_dir),
@@ -253,6 +254,7 @@ fn flag_settings(reach: &GlobalFlags, node: &NodeFlags) -> Vec<(String, String, 
         ("--postgres-copy-rate", "postgres.copy_rate", &node.postgres_copy_rate),
         ("--user", "user", &node.user),
         ("--mode", "mode", &node.mode),
+        ("--replica", "mode", &replica),
         ("--zone", "zone", &node.zone),
         ("--witness", "witness", &witness),
         ("--no-postgres", "no_postgres", &no_postgres),

@@ -221,12 +221,13 @@ fn node_table(status: &Status) -> String {
             (false, _, Some(age)) => format!("silent {} s", age / 1000),
             (false, _, None) => "silent".to_owned(),
         };
-        let priority = if node.nofailover { "never".to_owned() } else { node.priority.to_string() };
+        let is_excluded = node.nofailover || node.capabilities().is_replica();
+        let priority = if is_excluded { "never".to_owned() } else { node.priority.to_string() };
         let raft = node.raft.as_str().to_owned();
         vec![
             node.name.clone(),
             node.address.clone(),
-            node.describe_state(),
+            node.describe_state() + &node.streams_from.as_ref().map(|it| format!(" (from {it})")).unwrap_or_default(),
             raft,
             priority,
             lag,
@@ -458,6 +459,7 @@ pub(crate) mod tests {
             obstacles: None,
             held_back_on: None,
             zone: None,
+            streams_from: None,
         };
         let mut status = Status::starting("n1");
         status.cluster.id = "c0ffee".to_owned();

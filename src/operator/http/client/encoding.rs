@@ -56,11 +56,14 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::Promote { node, force } => {
             call(Method::POST, "/v1/promote", Some(json!({"node": node, "force": force})))
         }
-        NodeRequest::NodesSet { name, priority, nofailover, zone } => {
+        NodeRequest::NodesSet { name, priority, nofailover, zone, replica } => {
             let mut body = json!({"priority": priority, "nofailover": nofailover});
             // An earlier release refuses a field that it does not know.
             if let Some(zone) = zone {
                 body["zone"] = json!(zone);
+            }
+            if let Some(replica) = replica {
+                body["replica"] = json!(replica);
             }
             call(Method::PATCH, &format!("/v1/nodes/{}", percent::encode(name)), Some(body))
         }

@@ -31,7 +31,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(shut_down));
 }
 
-/// Changes a node's priority, `nofailover` mark or zone.
+/// Changes a node's priority, `nofailover` mark or zone, or turns it into a replica and back.
 #[utoipa::path(
     patch,
     path = "/v1/nodes/{name}",
@@ -44,8 +44,8 @@ async fn update_node(
     name: Result<ResourceName, ApiError>,
     JsonBody(body): JsonBody<NodeBody>,
 ) -> Result<Response, ApiError> {
-    let NodeBody { priority, nofailover, zone } = body;
-    Ok(node.respond(NodeRequest::NodesSet { name: name?.0, priority, nofailover, zone }).await)
+    let NodeBody { priority, nofailover, zone, replica } = body;
+    Ok(node.respond(NodeRequest::NodesSet { name: name?.0, priority, nofailover, zone, replica }).await)
 }
 
 /// Removes a node that is not active.

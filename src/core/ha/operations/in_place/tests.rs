@@ -88,6 +88,7 @@ pub(in crate::operations) fn node_view(node: u64, is_restored: bool) -> NodeView
         is_store_in_repair: false,
         address_claim: Default::default(),
         nofailover_nodes: Default::default(),
+        replica_source: None,
         updating_node: None,
         conditions: Default::default(),
         minority: Default::default(),

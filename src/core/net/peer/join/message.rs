@@ -225,6 +225,9 @@ pub enum JoinRefusal {
         "the cluster has durability=two_zones, so a data node needs a zone. The node did not join. Add --zone NAME"
     )]
     NeedsZone,
+    /// The cluster can have no further replica. Since 0.24.0.
+    #[error("this node cannot be a replica: {because}. The node did not join")]
+    NoReplica { because: String },
 }
 
 /// A cluster option whose value differs from the one that the operator passed to a join.
@@ -267,6 +270,7 @@ impl JoinRefusal {
             Self::BadRequest { .. } => "bad_request",
             Self::OptionsDiffer { .. } => "options_differ",
             Self::NeedsZone => "needs_zone",
+            Self::NoReplica { .. } => "no_replica",
         }
     }
 }

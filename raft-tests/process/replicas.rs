@@ -1,0 +1,314 @@
+//! Tests of replicas on real nodes. PostgreSQL's own views are the evidence. `raft-tests/sim/replicas.rs` has more faults.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant, SystemTime};
+
+use hasup_chaos::process::send_signal;
+use nix::sys::signal::Signal;
+use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::require;
+use raft_tests::wait::{wait_for_true, wait_until};
+use serde_json::{Value, json};
+
+use crate::backup::{backup_skip_reason, enable_backups, format_time, now_ms, wait_until_restorable};
+use crate::major_upgrade::Versions;
+use crate::node::{
+    TOLERANT_LEASE, TestNode, find_active, form_cluster, free_ports, postgres_bin_dir, problem_with_code,
+    subnet_skip_reason, wait_for_check,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const SYNC_STANDBYS: &str = "select count(*) from pg_stat_replication where sync_state = 'quorum'";
+const HAS_REPLICA: &str = "select count(*) > 0 from pg_stat_replication where application_name like 'hasup_replica%'";
+
+fn node_in_subnet(subnet: u8, number: u8) -> TestNode {
+    let mut node = TestNode::new(number);
+    node.host = format!("127.0.{subnet}.{number}");
+    node.ports = free_ports(&node.host);
+    node
+}
+
+fn join_replica(replica: &mut TestNode, member: &TestNode, flags: &[&str]) {
+    let token = member.json(&["token", "create"]);
+    replica.join_with(member, token["join_token"].as_str().unwrap(), &[&["--replica"], flags].concat());
+}
+
+/// Forms a cluster that has the table `orders`, and joins a replica to it.
+fn start_with_replica(subnet: u8) -> ([TestNode; 3], TestNode) {
+    let nodes = form_cluster(TestNode::three_in_subnet(subnet), &TOLERANT_LEASE);
+    nodes[0].sql("create table orders (id int)");
+    let mut replica = node_in_subnet(subnet, 4);
+    join_replica(&mut replica, &nodes[0], &[]);
+    (nodes, replica)
+}
+
+fn status_of<'a>(status: &'a Value, node: &TestNode) -> &'a Value {
+    status["nodes"].as_array().unwrap().iter().find(|it| it["name"] == node.name.as_str()).unwrap_or(&Value::Null)
+}
+
+/// Waits until `node` responds to `query` with `expected`. Its PostgreSQL may be stopped or replaced meanwhile.
+#[track_caller]
+fn wait_for_result(node: &TestNode, query: &str, expected: &str) {
+    let check = format!("select 1 / (({query})::text = '{expected}')::int");
+    wait_until(TIMEOUT, || require!(node.can_run(&check), "`{query}` is not {expected} on {}", node.name));
+}
+
+/// Commits the row `id` on `active`, and waits until `replica` shows it.
+#[track_caller]
+fn assert_replicates(active: &TestNode, replica: &TestNode, id: u32) {
+    active.sql(&format!("insert into orders values ({id})"));
+    wait_for_result(replica, "select max(id) from orders", &id.to_string());
+}
+
+/// Waits until `replica` reports a source that `is_expected`, which PostgreSQL there confirms. Returns its index.
+#[track_caller]
+fn wait_for_source(nodes: &[TestNode], replica: &TestNode, is_expected: impl Fn(usize) -> bool) -> usize {
+    wait_until(TIMEOUT, || {
+        let status = replica.json(&["status"]);
+        let named = &status_of(&status, replica)["streams_from"];
+        let source = nodes.iter().position(|node| *named == node.name.as_str()).filter(|it| is_expected(*it));
+        source.filter(|it| nodes[*it].sql(HAS_REPLICA) == "t").ok_or(format!("the source is {named}"))
+    })
+}
+
+/// Returns a value that changes with each base backup of `node`.
+fn copied_at(node: &TestNode) -> SystemTime {
+    fs::metadata(node.data_dir().join("pgdata/PG_VERSION")).unwrap().modified().unwrap()
+}
+
+fn wait_until_ok(node: &TestNode) {
+    wait_for_check(node, "no problem", |check| check.code == Some(0));
+}
+
+/// Returns the address of the server that a new connection to the read port of `node` reaches.
+fn server_for_reads(node: &TestNode) -> String {
+    let uri = node.json(&["dsn", "--local", "--read-only"])["uri"].as_str().unwrap().to_owned();
+    let mut psql = Command::new(postgres_bin_dir().join("psql"));
+    psql.args(["-XAtw", "-d", &uri, "-c", "select host(inet_server_addr())"]);
+    String::from_utf8_lossy(&psql.output().unwrap().stdout).trim().to_owned()
+}
+
+#[test]
+#[ignore = "extended"]
+fn replica_of_a_standby_survives_a_failover_and_the_loss_of_its_source_without_a_new_copy() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("replica_of_a_standby_survives_a_failover_and_the_loss_of_its_source_without_a_new_copy", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (mut nodes, mut replica) = start_with_replica(181);
+    let first_copy = copied_at(&replica);
+    let source = wait_for_source(&nodes, &replica, |source| source != 0);
+    assert_replicates(&nodes[0], &replica, 1);
+    assert_eq!(nodes[0].sql(SYNC_STANDBYS), "2");
+    nodes[0].hasup(&["switchover", &replica.name]).assert_fails(3, &["is a replica"]);
+
+    nodes[source].kill();
+    assert_replicates(&nodes[0], &replica, 2);
+    nodes[source].run();
+    wait_for_result(&nodes[0], SYNC_STANDBYS, "2");
+
+    nodes[0].kill();
+    let active = 1 + find_active(&nodes[1..]);
+    assert_replicates(&nodes[active], &replica, 3);
+    wait_for_source(&nodes, &replica, |source| source == 3 - active);
+    assert_eq!(copied_at(&replica), first_copy);
+
+    // The cluster has no node to spare, and still does not need the replica.
+    let generation = nodes[active].json(&["status"])["cluster"]["generation"].clone();
+    replica.kill();
+    let status = nodes[active].wait_for_status("the loss", |it| status_of(it, &replica)["is_reachable"] == false);
+    nodes[active].sql("insert into orders values (4)");
+    assert_eq!(
+        [&status["cluster"]["generation"], &status_of(&status, &replica)["raft"]],
+        [&generation, &json!("learner")]
+    );
+}
+
+#[test]
+#[ignore = "full"]
+fn replica_becomes_a_data_node_and_back_and_can_be_recovered_last() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("replica_becomes_a_data_node_and_back_and_can_be_recovered_last", &why);
+    }
+    let _slot = acquire_test_slot();
+    let ([mut one, mut two, mut three], mut four) = start_with_replica(182);
+    let set = |node: &TestNode, change: &str| one.hasup(&["nodes", "set", &node.name, change, "--json"]);
+    let copies = [&three, &four].map(copied_at);
+    wait_until_ok(&one);
+    wait_until_ok(&four);
+    set(&one, "replica=true").assert_fails(3, &["is active"]);
+
+    assert_eq!(set(&four, "replica=false").json()["changed"], true);
+    assert_eq!(set(&four, "replica=false").json()["changed"], false);
+    wait_for_result(&one, SYNC_STANDBYS, "3");
+    assert_eq!(set(&three, "replica=true").json()["changed"], true);
+    assert_eq!(set(&three, "replica=true").json()["changed"], false);
+    assert_eq!(one.sql(SYNC_STANDBYS), "2");
+    assert!(!one.json(&["dsn"])["uri"].as_str().unwrap().contains(&format!("{}:", three.host)));
+    wait_until_ok(&one);
+
+    // The settings of both nodes still name their former kind.
+    for node in [&mut three, &mut four] {
+        node.stop();
+        node.run();
+    }
+    wait_for_result(&one, SYNC_STANDBYS, "2");
+    wait_until_ok(&one);
+    one.json(&["switchover", &four.name]);
+    assert_replicates(&four, &three, 1);
+    assert_eq!([&three, &four].map(copied_at), copies);
+    wait_until_ok(&four);
+
+    // Without `two`, only the active node would have a copy that counts.
+    one.kill();
+    four.wait_for_status("the loss", |status| status_of(status, &one)["is_reachable"] == false);
+    four.hasup(&["nodes", "set", &two.name, "replica=true"]).assert_fails(3, &["only one node would hold"]);
+    assert_replicates(&four, &three, 2);
+
+    four.kill();
+    three.wait_for_status("the lost quorum", |status| status["cluster"]["majority"] == false);
+    three.hasup(&["recover", "--off", "n1,n4"]).assert_fails(3, &["is a replica, and the data node n2 responds"]);
+    two.kill();
+    three.wait_for_status("the loss", |status| status_of(status, &two)["is_reachable"] == false);
+    let recovered = three.json(&["recover", "--off", "n1,n2,n4"]);
+    assert!(recovered["may_be_lost"].as_str().unwrap().contains("No commit has waited for it"), "{recovered}");
+    let status = three.wait_for_status("the recovered node", |status| status["state"] == "active");
+    assert_eq!(status_of(&status, &three)["kind"], "data");
+    assert_eq!(three.sql("insert into orders values (3); select count(*) from orders"), "3");
+}
+
+#[test]
+#[ignore = "full"]
+fn replica_of_the_primary_delays_no_switchover_and_is_rewound_after_a_failover() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("replica_of_the_primary_delays_no_switchover_and_is_rewound_after_a_failover", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (mut nodes, replica) = start_with_replica(183);
+    let first_copy = copied_at(&replica);
+    nodes[0].json(&["postgres", "set", "hot_standby_feedback=on"]);
+    for node in [&nodes[0], &replica] {
+        nodes[0].json(&["nodes", "set", &node.name, "zone=a"]);
+    }
+    wait_for_source(&nodes, &replica, |source| source == 0);
+    assert_eq!([&nodes[1], &replica].map(|node| node.sql("show hot_standby_feedback")), ["on", "off"]);
+    wait_until_ok(&nodes[0]);
+
+    // The primary's shutdown would wait 10 s for this receiver.
+    let receiver: i32 = replica.sql("select pid from pg_stat_wal_receiver").parse().unwrap();
+    send_signal([receiver], Signal::SIGSTOP);
+    nodes[0].sql("create table filler as select repeat('x', 500) from generate_series(1, 40000)");
+    let began = Instant::now();
+    nodes[0].json(&["switchover", &nodes[1].name]);
+    assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
+    send_signal([receiver], Signal::SIGCONT);
+    assert_replicates(&nodes[1], &replica, 1);
+    wait_until_ok(&nodes[1]);
+    nodes[1].json(&["switchover", &nodes[0].name]);
+    wait_for_source(&nodes, &replica, |source| source == 0);
+    wait_for_result(&nodes[0], SYNC_STANDBYS, "2");
+
+    // Only the replica receives row 2, and no standby confirms it.
+    let senders = nodes[0].sql("select pid from pg_stat_replication where sync_state = 'quorum'");
+    send_signal(senders.lines().map(|pid| pid.parse().unwrap()), Signal::SIGSTOP);
+    nodes[0].sql("set synchronous_commit = local; insert into orders values (2)");
+    wait_for_result(&replica, "select max(id) from orders", "2");
+    nodes[0].kill();
+
+    let active = 1 + find_active(&nodes[1..]);
+    assert_replicates(&nodes[active], &replica, 3);
+    assert_eq!(replica.sql("select array_agg(id order by id) from orders"), "{1,3}");
+    assert_eq!(copied_at(&replica), first_copy, "a rewind suffices");
+}
+
+#[test]
+#[ignore = "full"]
+fn replica_gets_reads_keeps_no_wal_back_and_is_reported_while_it_does_not_stream() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("replica_gets_reads_keeps_no_wal_back_and_is_reported_while_it_does_not_stream", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (nodes, mut replica) = start_with_replica(184);
+    let source = wait_for_source(&nodes, &replica, |source| source != 0);
+    wait_for_true("a read on the replica", TIMEOUT, || server_for_reads(&nodes[0]) == replica.host);
+    let lists_replica = |words: &[&str]| nodes[0].json(words)["uri"].as_str().unwrap().contains(&replica.host);
+    assert!(lists_replica(&["dsn", "--read-only"]) && !lists_replica(&["dsn"]));
+
+    // The replica does not stream from the primary, whose slot for it must advance nevertheless.
+    let end = nodes[0].sql("select pg_switch_wal()");
+    nodes[0].sql("insert into orders values (1); checkpoint");
+    let advanced = format!("select restart_lsn > '{end}' from pg_replication_slots where slot_name = 'hasup_n4'");
+    wait_for_result(&nodes[0], &advanced, "true");
+
+    // A source that is healthy for everybody else sends nothing.
+    let sender = nodes[source].sql("select pid from pg_stat_replication").parse().unwrap();
+    send_signal([sender], Signal::SIGSTOP);
+    assert_replicates(&nodes[0], &replica, 2);
+    send_signal([sender], Signal::SIGCONT);
+
+    // Only this process starts a new WAL receiver.
+    let startup = replica.sql("select pid from pg_stat_activity where backend_type = 'startup'").parse().unwrap();
+    send_signal([startup], Signal::SIGSTOP);
+    replica.sql("select pg_terminate_backend(pid) from pg_stat_wal_receiver");
+    let check =
+        wait_for_check(&nodes[0], "the idle replica", |check| check.out.contains("n4 (replica) does not stream"));
+    assert_eq!(
+        (check.code, replica.sql("select count(*) from pg_stat_wal_receiver where status = 'streaming'")),
+        (Some(1), "0".into())
+    );
+    send_signal([startup], Signal::SIGCONT);
+    assert_replicates(&nodes[0], &replica, 3);
+    wait_until_ok(&nodes[0]);
+
+    replica.kill();
+    let status = nodes[0].wait_for_status("the loss", |it| problem_with_code(it, "node_unreachable").is_some());
+    assert_eq!(status["cluster"]["losses_survived"], 1);
+    nodes[0].json(&["postgres", "restart", "--all"]);
+    nodes[0].json(&["nodes", "remove", &replica.name]);
+    wait_until_ok(&nodes[0]);
+}
+
+#[test]
+#[ignore = "full"]
+fn replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade() {
+    let name = "replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade";
+    let Some(versions) = Versions::up_to(19, name) else { return };
+    if let Some(why) = backup_skip_reason() {
+        return skip(name, &why);
+    }
+    let _slot = acquire_test_slot();
+    let nodes = TestNode::three_in_subnet(185);
+    let mut replica = node_in_subnet(185, 4);
+    nodes.iter().chain([&replica]).for_each(|node| versions.install_on(node));
+    let nodes = form_cluster(nodes, &["--options", "check_ttl_multiplier=5"]);
+    nodes[0].sql("create table orders (id int)");
+    join_replica(&mut replica, &nodes[0], &[]);
+    let active = || &nodes[find_active(&nodes)];
+
+    active().json(&["postgres", "set", "max_connections=123", "shared_preload_libraries=pg_stat_statements"]);
+    active().json(&["postgres", "restart"]);
+    assert_eq!(replica.sql("show max_connections"), "123");
+    active().json(&["secret", "rotate", "--yes"]);
+    replica.sql("select pg_terminate_backend(pid) from pg_stat_wal_receiver");
+    assert_replicates(active(), &replica, 1);
+    wait_until_ok(active());
+
+    let _target = enable_backups(active(), &[]);
+    assert_replicates(active(), &replica, 2);
+    let before_mistake = now_ms();
+    assert_replicates(active(), &replica, 9);
+    wait_until_restorable(active(), before_mistake + 1000);
+    active().json(&["restore", "--at", &format_time(before_mistake), "--in-place", "--yes"]);
+    assert_replicates(active(), &replica, 3);
+    wait_until_ok(active());
+
+    // Debian's pgBackRest is too old for that version.
+    active().json(&["backup", "disable"]);
+    versions.upgrade(active(), &[]);
+    assert_replicates(active(), &replica, 4);
+    assert_eq!(replica.sql("select current_setting('server_version_num')::int / 10000"), "19");
+    active().json(&["postgres", "upgrade", "--roll-back", "--yes"]);
+    wait_for_result(&replica, "select current_setting('server_version_num')::int / 10000", &versions.from.to_string());
+    assert_replicates(active(), &replica, 5);
+}
