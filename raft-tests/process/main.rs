@@ -54,6 +54,7 @@ mod input_files;
 mod ipv6;
 mod jobs;
 mod join_files;
+mod join_from_backup;
 mod kept_database;
 mod large_join;
 mod leader_placement;

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
 use hasup_chaos::process::send_signal;
@@ -11,11 +12,12 @@ use raft_tests::require;
 use raft_tests::wait::{wait_for_true, wait_until};
 use serde_json::{Value, json};
 
+use crate::access_rules::probe;
 use crate::backup::{backup_skip_reason, enable_backups, format_time, now_ms, wait_until_restorable};
 use crate::major_upgrade::Versions;
 use crate::node::{
-    TOLERANT_LEASE, TestNode, find_active, form_cluster, free_ports, postgres_bin_dir, problem_with_code,
-    subnet_skip_reason, wait_for_check,
+    CommandOutput, TOLERANT_LEASE, TestNode, find_active, form_cluster, free_ports, postgres_bin_dir,
+    problem_with_code, subnet_skip_reason, wait_for_check,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -311,4 +313,161 @@ fn replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade()
     active().json(&["postgres", "upgrade", "--roll-back", "--yes"]);
     wait_for_result(&replica, "select current_setting('server_version_num')::int / 10000", &versions.from.to_string());
     assert_replicates(active(), &replica, 5);
+}
+
+/// Joins `replica` with a delay of `seconds`, and waits until its PostgreSQL has that delay.
+fn join_delayed(replica: &mut TestNode, member: &TestNode, seconds: u32) {
+    join_replica(replica, member, &["--delay", &format!("{seconds}s")]);
+    wait_for_delay(replica, seconds);
+}
+
+#[track_caller]
+fn wait_for_delay(replica: &TestNode, seconds: u32) {
+    let delay = "select setting from pg_settings where name = 'recovery_min_apply_delay'";
+    wait_for_result(replica, delay, &(seconds * 1000).to_string());
+}
+
+/// Waits until `replica` has received all WAL that `active` has written so far.
+#[track_caller]
+fn wait_until_received(active: &TestNode, replica: &TestNode) {
+    let end = active.sql("select pg_current_wal_flush_lsn()");
+    wait_for_result(replica, &format!("select pg_last_wal_receive_lsn() >= '{end}'"), "true");
+}
+
+fn restore_orders(node: &TestNode, replica: &TestNode, name: &str) -> CommandOutput {
+    let flags = ["--from-replica", &replica.name, "--database", "postgres", "--table", "orders", "--as", name];
+    node.hasup(&[&["restore", "--json"], &flags[..]].concat())
+}
+
+#[test]
+#[ignore = "extended"]
+fn dropped_table_comes_back_from_a_delayed_replica() {
+    let _slot = acquire_test_slot();
+    let [mut one, mut replica] = [1, 2].map(TestNode::new);
+    one.start(&[]);
+    one.sql("create table orders (id int); insert into orders values (1)");
+    join_delayed(&mut replica, &one, 3600);
+    one.sql("insert into orders values (2)");
+    let before_mistake = format_time(now_ms());
+    sleep(Duration::from_millis(10));
+    one.sql("drop table orders");
+    wait_until_received(&one, &replica);
+    assert_eq!(replica.sql("select count(*) from orders"), "1");
+    assert!(!one.json(&["dsn", "--read-only"])["uri"].as_str().unwrap().contains(','), "one host only");
+
+    restore_orders(&one, &replica, "back").assert_fails(3, &["is not held"]);
+    one.hasup(&["nodes", "hold", &one.name]).assert_fails(3, &["is no delayed replica"]);
+    one.hasup(&["nodes", "advance", &replica.name, "--to", "1 day ago"]).assert_fails(3, &["cannot go back"]);
+    assert_eq!(one.json(&["nodes", "advance", &replica.name, "--to", &before_mistake])["changed"], true);
+    assert_eq!(one.json(&["nodes", "hold", &replica.name])["changed"], false);
+    wait_for_check(&one, "the hold", |check| check.out.contains("n2 is held with the data of"));
+
+    assert_eq!(restore_orders(&one, &replica, "back").json()["rows"], 2);
+    assert_eq!(one.sql("select array_agg(id order by id) from back"), "{1,2}");
+}
+
+#[test]
+#[ignore = "full"]
+fn delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut nodes = form_cluster(TestNode::three_in_subnet(186), &TOLERANT_LEASE);
+    nodes[0].sql("create table orders (id int)");
+    let mut replica = node_in_subnet(186, 4);
+    join_delayed(&mut replica, &nodes[0], 15);
+    let first_copy = copied_at(&replica);
+    let assert_delayed = |active: &TestNode, replica: &TestNode, id| {
+        let began = Instant::now();
+        assert_replicates(active, replica, id);
+        assert!(began.elapsed() >= Duration::from_secs(15), "{:?}", began.elapsed());
+    };
+    assert_delayed(&nodes[0], &replica, 1);
+    wait_until_ok(&nodes[0]);
+    wait_until_ok(&replica);
+    assert!((0..10).all(|_| server_for_reads(&replica) != replica.host));
+    assert_eq!(["/replica", "/read-only"].map(|path| probe(&replica, path)), [503, 503]);
+
+    nodes[0].json(&["postgres", "set", "max_connections=123"]);
+    nodes[0].json(&["postgres", "restart"]);
+    nodes[find_active(&nodes)].json(&["secret", "rotate", "--yes"]);
+    let former = find_active(&nodes);
+    nodes[former].kill();
+    let other = &nodes[(former + 1) % 3];
+    other.wait_for_status("a failover", |it| it["active"].as_str().is_some_and(|it| it != nodes[former].name));
+    nodes[former].run();
+    let active = &nodes[find_active(&nodes)];
+    assert_delayed(active, &replica, 2);
+    wait_until_ok(active);
+    replica.sql("checkpoint");
+
+    active.sql("insert into orders values (3)");
+    active.json(&["nodes", "hold", &replica.name]);
+    wait_until_received(active, &replica);
+    replica.kill();
+    replica.run();
+    sleep(Duration::from_secs(35));
+    assert_eq!(replica.sql("select count(*) from orders where id = 3"), "0");
+    let status = active.json(&["status"]);
+    let codes: Vec<_> = status["problems"].as_array().unwrap().iter().map(|problem| &problem["code"]).collect();
+    assert_eq!(codes, ["delayed_replica_stopped"], "{status}");
+
+    active.json(&["nodes", "advance", &replica.name, "--to", "now"]);
+    active.sql("insert into orders values (4)");
+    replica.stop();
+    replica.run();
+    wait_for_result(&replica, "select max(id) from orders", "3");
+    active.json(&["nodes", "resume", &replica.name]);
+    assert_delayed(active, &replica, 5);
+    wait_until_ok(active);
+    assert_eq!(copied_at(&replica), first_copy);
+}
+
+#[test]
+#[ignore = "full"]
+fn delayed_replica_stays_behind_in_an_in_place_restore_and_a_major_upgrade_until_it_is_rebuilt() {
+    let name = "delayed_replica_stays_behind_in_an_in_place_restore_and_a_major_upgrade_until_it_is_rebuilt";
+    let Some(versions) = Versions::up_to(19, name) else { return };
+    if let Some(why) = backup_skip_reason() {
+        return skip(name, &why);
+    }
+    let _slot = acquire_test_slot();
+    let nodes = TestNode::three_in_subnet(187);
+    let mut replica = node_in_subnet(187, 4);
+    nodes.iter().chain([&replica]).for_each(|node| versions.install_on(node));
+    let nodes = form_cluster(nodes, &["--options", "check_ttl_multiplier=5"]);
+    let active = || &nodes[find_active(&nodes)];
+    active().sql("create table orders (id int)");
+    join_delayed(&mut replica, active(), 3600);
+    let assert_left_behind = |replica: &mut TestNode, table: &str, rows: &str| {
+        wait_for_check(active(), "the replica", |check| check.out.contains("n4 can no longer follow the cluster"));
+        replica.stop();
+        replica.run();
+        active().json(&["nodes", "advance", &replica.name, "--to", "now"]);
+        restore_orders(active(), replica, table).json();
+        assert_eq!(active().sql(&format!("select array_agg(id order by id) from {table}")), rows);
+
+        active().json(&["nodes", "rebuild", &replica.name]);
+        wait_for_result(replica, &format!("select count(*) > 0 from {table}"), "true");
+        wait_for_delay(replica, 3600);
+    };
+
+    let _target = enable_backups(active(), &[]);
+    active().sql("insert into orders values (1)");
+    let earlier = now_ms();
+    sleep(Duration::from_millis(10));
+    active().sql("insert into orders values (2)");
+    wait_until_restorable(active(), earlier + 1000);
+    wait_until_received(active(), &replica);
+    active().json(&["restore", "--at", &format_time(earlier), "--in-place", "--yes"]);
+    assert_left_behind(&mut replica, "before_restore", "{1,2}");
+    wait_until_ok(active());
+
+    active().json(&["backup", "disable"]);
+    active().sql("insert into orders values (3)");
+    wait_until_received(active(), &replica);
+    versions.upgrade(active(), &["--no-way-back"]);
+    assert_left_behind(&mut replica, "before_upgrade", "{1,3}");
+    assert_eq!(replica.sql("select current_setting('server_version_num')::int / 10000"), "19");
 }

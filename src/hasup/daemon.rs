@@ -286,6 +286,7 @@ async fn start_node(
         has_database: config.has_database,
         mode: config.mode,
         zone: config.zone.clone(),
+        delay: config.delay,
         cluster_id: identity.cluster_id.clone(),
         cluster_generation: ClusterEpoch(identity.cluster_generation),
         keyring: load_keyring(&config.data_dir).context("read the cluster secret")?,
@@ -419,6 +420,8 @@ fn require_same_kind_of_cluster(config: &NodeConfig, identity: &SavedNodeIdentit
 fn configured_kind(config: &NodeConfig) -> MemberKind {
     if config.is_witness {
         MemberKind::Witness
+    } else if config.delay.is_some() {
+        MemberKind::DelayedReplica
     } else if config.mode == hasup_base::types::NodeMode::Replica {
         MemberKind::Replica
     } else {

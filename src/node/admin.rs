@@ -4,6 +4,7 @@
 mod ca;
 mod cancel;
 mod database_view;
+mod delay;
 pub(crate) mod major_upgrade;
 pub(super) mod mode;
 mod pause;
@@ -398,6 +399,7 @@ impl ApiRequestDispatcher {
                 query_checks(&self.cluster, &self.database, node.as_deref(), false).await
             }
             NodeRequest::NodesReplace { name } => mark_member_for_replacement(&self.cluster, &name).await,
+            NodeRequest::Replay(body) => delay::give_order(&self.cluster, &self.database, &body.node, body.order).await,
             NodeRequest::NodesCancel { name } => cancel::cancel_member_change(&self.cluster, &name).await,
             NodeRequest::NodesMoved { addresses } => {
                 let (changed, message) = self.cluster.network.hints.set(&addresses).await?;

@@ -11,6 +11,7 @@ mod continuity;
 mod copies;
 pub(crate) mod enable;
 pub(crate) mod files;
+pub(crate) mod first_copy;
 pub(crate) mod health;
 pub(crate) mod in_place;
 mod inspection;

@@ -427,6 +427,8 @@ pub(crate) struct LocalNode {
     pub(crate) me: NodeId,
     pub(crate) name: NodeName,
     pub(crate) kind: Mutex<MemberKind>,
+    /// The setting `delay`, which counts only on a delayed replica.
+    pub(crate) delay: Option<Duration>,
     /// Whether the cluster runs PostgreSQL.
     pub(crate) has_database: bool,
     /// Whether the node is a server of `hasup agent`. Such members have no API port: their `api_address` is their LAN
@@ -459,6 +461,15 @@ impl LocalNode {
 
     pub(crate) fn is_replica(&self) -> bool {
         self.capabilities().is_replica()
+    }
+
+    pub(crate) fn is_delayed(&self) -> bool {
+        self.capabilities().is_delayed()
+    }
+
+    /// Returns whether this node has a database that replays the primary's changes without delay, or is the primary.
+    pub(crate) fn has_current_database(&self) -> bool {
+        self.holds_database() && !self.is_delayed()
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -13,6 +13,7 @@ pub(crate) mod collation_comparison;
 mod commits;
 pub(crate) mod copy_source;
 pub(crate) mod damage;
+pub(crate) mod delay;
 mod failure;
 pub(crate) mod freshness;
 pub(crate) mod guard_link;
@@ -116,6 +117,7 @@ pub(crate) struct LocalDatabase {
     began_at: BootTime,
     tracker: Arc<PostgresStateTracker>,
     pub(crate) damage: DamageRegister,
+    pub(crate) delay: delay::DelayedReplay,
     pub(crate) failures: Arc<PostgresFailureTracker>,
     pub(crate) server_log: Arc<ServerLog>,
     pub(crate) settings: Arc<PostgresStartSettingsValidator>,
@@ -183,6 +185,7 @@ impl LocalDatabase {
             alarms: PostgresAlarms::new(&postgres, &tracker, &server_log),
             switch_journal: SwitchJournalFile::load(Arc::clone(&postgres))?,
             damage: DamageRegister::load(postgres.layout()),
+            delay: delay::DelayedReplay::load(Arc::clone(&postgres)),
             timeline_limit: TimelineLimit::new(Arc::clone(&postgres)),
             postgres,
             began_at: boot_now(),

@@ -141,6 +141,8 @@ pub struct NodeStartInputs {
     pub mode: NodeMode,
     /// The zone configured in the local settings.
     pub zone: Option<ZoneName>,
+    /// The delay configured in the local settings.
+    pub delay: Option<std::time::Duration>,
     pub cluster_id: String,
     /// The cluster epoch that this node belongs to.
     pub cluster_generation: ClusterEpoch,
@@ -360,6 +362,7 @@ impl Node {
             me: parts.me,
             name: parts.name,
             kind: parking_lot::Mutex::new(parts.kind),
+            delay: parts.delay,
             has_database: parts.has_database,
             is_agent: parts.agent.is_some(),
             cluster_id: parts.cluster_id,
@@ -417,7 +420,7 @@ impl Node {
         let mut starting = Status::starting(cluster.local_node.name.to_string());
         starting.cluster.no_database = !parts.has_database;
         let (published, status) = watch::channel(Arc::new(starting));
-        let base_backup = BaseBackupClient::new(&cluster, &database.local, parts.copy_rate_kib);
+        let base_backup = BaseBackupClient::new(&backup, parts.copy_rate_kib);
         let rebuilder = Arc::new(DatabaseRebuilder::new(&cluster, &database, base_backup));
         let executor = StepExecutor::new(&cluster, &database, &links, &rebuilder);
         let warm_up = Arc::clone(&executor.warm_up);
@@ -796,11 +799,22 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
                 database.guard.clone(),
             ),
         );
+        tasks.spawn(
+            "delayed replay",
+            database::delay::DelayedReplay::run(
+                Arc::clone(cluster),
+                Arc::clone(&database.local),
+                database.guard.clone(),
+            ),
+        );
         tasks.spawn("stuck replay", Arc::clone(&database.local.alarms.replay).run(Arc::clone(cluster)));
         tasks.spawn("limits", Arc::clone(&database.local.alarms.limits).run(Arc::clone(cluster)));
         tasks.spawn(
             "replay conflicts",
-            database::replay_blockers::end_conflicts_after_revocations(Arc::clone(&database.local)),
+            database::replay_blockers::end_conflicts_after_revocations(
+                Arc::clone(cluster),
+                Arc::clone(&database.local),
+            ),
         );
         tasks.spawn("wal end", Arc::clone(&database.local.offline_wal_reader).read_wal_end_offline());
 

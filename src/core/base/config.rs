@@ -64,6 +64,8 @@ pub struct NodeConfig {
     pub mode: NodeMode,
     /// The zone that the node's machine is in.
     pub zone: Option<ZoneName>,
+    /// The time after which a delayed replica replays each commit.
+    pub delay: Option<std::time::Duration>,
     /// Whether the node only votes and runs no PostgreSQL.
     pub is_witness: bool,
     /// Whether the node belongs to a cluster that runs PostgreSQL.

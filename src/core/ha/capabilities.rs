@@ -42,13 +42,13 @@ impl Capabilities {
                 may_become_active: false,
                 serves_reads: false,
             },
-            MemberKind::Replica => Self {
+            MemberKind::Replica | MemberKind::DelayedReplica => Self {
                 holds_data: false,
                 holds_database: true,
                 votes: false,
                 confirms_commits: false,
                 may_become_active: false,
-                serves_reads: true,
+                serves_reads: kind == MemberKind::Replica,
             },
         }
     }
@@ -56,6 +56,11 @@ impl Capabilities {
     /// Returns whether the member has a database on which nothing else in the cluster relies (L37).
     pub fn is_replica(self) -> bool {
         self.holds_database && !self.holds_data
+    }
+
+    /// Returns whether the member is a replica that keeps old data on purpose.
+    pub fn is_delayed(self) -> bool {
+        self.is_replica() && !self.serves_reads
     }
 
     /// Returns the capabilities of a member of `kind` that has no marks.

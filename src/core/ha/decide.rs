@@ -184,6 +184,8 @@ impl<'a> PlanBuilder<'a> {
             is_fit: is_intact && can_become_active(view) && reports_position,
             replica: view.is_replica().then(|| ReplicaReport {
                 source: view.postgres.follows.filter(|_| view.postgres.is_streaming).map(|followed| followed.node),
+                // No decision depends on it, and the control loop adds it.
+                delay: None,
             }),
         };
         let stance = LeaseIntent {

@@ -279,6 +279,8 @@ pub enum NodeWaitReason {
     StoppedInPause,
     /// The database needs a rebuild, which a cluster pause defers.
     RebuildAfterPause,
+    /// The delayed replica cannot follow the cluster, and keeps its database until an operator rebuilds it (L37).
+    RebuildOrder,
     /// The node keeps the former major version of PostgreSQL as the way back, and leaves it stopped (L35).
     UpgradeFinish,
     /// The node has no quorum, and the cluster's `minority` option keeps PostgreSQL stopped.
@@ -354,6 +356,7 @@ impl fmt::Display for NodeWaitReason {
                 "the end of the pause: PostgreSQL was stopped here by hand, or has crashed, and stays stopped. \
                  `hasup resume` ends the pause; if you start PostgreSQL by hand, hasup takes it over",
             ),
+            Self::RebuildOrder => f.write_str("`hasup nodes rebuild`, as a delayed replica never gives up its data by itself"),
             Self::UpgradeFinish => f.write_str(
                 "`hasup postgres upgrade --finish` or `--roll-back`: this node is held back on the former version, \
                  and its PostgreSQL stays stopped",

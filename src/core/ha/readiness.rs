@@ -163,7 +163,7 @@ impl Readiness {
             Some(Obstacle::DataIncomplete)
         } else if let Some(replica) = report.replica {
             // A replica's job is to serve reads, and the active node does not list it.
-            replica.source.is_none().then_some(Obstacle::NotStreaming)
+            (!replica.is_following()).then_some(Obstacle::NotStreaming)
         } else if observations.is_streaming == Some(false) {
             Some(Obstacle::NotStreaming)
         } else {

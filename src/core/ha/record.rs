@@ -346,6 +346,8 @@ pub enum MemberKind {
     Witness,
     /// A member that only serves reads (L37). Since 0.24.0.
     Replica,
+    /// A replica that replays commits after a delay, and so gets no reads (L37). Since 0.24.0.
+    DelayedReplica,
 }
 
 /// The PostgreSQL port of every member of a cluster without PostgreSQL.

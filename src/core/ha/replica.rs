@@ -29,6 +29,37 @@ const RETRY_DELAY: Duration = Duration::from_secs(300);
 pub struct ReplicaReport {
     /// The node from which the replica streams, or `None` if it does not stream.
     pub source: Option<NodeId>,
+    /// The replay of a delayed replica.
+    pub delay: Option<DelayReport>,
+}
+
+impl ReplicaReport {
+    /// Returns whether the replica streams, or has a reason not to: PostgreSQL connects to a source only once it has
+    /// replayed the WAL on its disk, which takes a delayed replica as long as its delay.
+    pub fn is_following(&self) -> bool {
+        self.source.is_some() || self.delay.is_some_and(|delay| delay.has_wal_to_replay && !delay.stays_behind)
+    }
+}
+
+/// The state of a delayed replica's replay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DelayState {
+    Delaying,
+    Held,
+    Advancing,
+}
+
+/// The part of a report that only a delayed replica sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelayReport {
+    /// The configured delay.
+    pub seconds: u64,
+    pub state: DelayState,
+    /// The time of the last replayed commit, in Unix milliseconds.
+    pub data_time_ms: Option<u64>,
+    pub has_wal_to_replay: bool,
+    /// Whether the replica would have to be rewound or copied again to follow the cluster.
+    pub stays_behind: bool,
 }
 
 /// A replica's wait for WAL from one standby.
@@ -51,10 +82,17 @@ impl SourceChooser {
     ///
     /// A source in the replica's zone is best, as it spares the link between the zones. Then comes a standby, which
     /// spares the primary. The replica keeps its source unless there is a better one.
+    ///
+    /// A delayed replica is never rewound, so any standby is better than the primary, whose WAL a failover may discard.
     pub fn choose(&mut self, view: &NodeView, zones: &Zones) -> Option<NodeId> {
         let assignment = &view.record.as_ref().filter(|_| view.is_replica())?.assignment;
         let followed = view.postgres.follows.filter(|it| it.generation >= assignment.promoted).map(|it| it.node);
-        self.watch_progress(view, followed.filter(|node| *node != assignment.node));
+        let is_delayed = view.keeps_delayed_data();
+        // Replay alone may keep a delayed replica from streaming.
+        let is_judged = !is_delayed
+            || view.postgres.is_streaming
+            || view.postgres.replayed == view.postgres.position.map(|it| it.lsn);
+        self.watch_progress(view, followed.filter(|node| *node != assignment.node && is_judged));
 
         // A new copy needs WAL that only the active node is sure to have.
         if view.persistent.data != DataState::Intact {
@@ -66,7 +104,10 @@ impl SourceChooser {
 
         let usable = standbys.into_iter().filter(|node| !self.avoided_until.contains_key(node));
         let mut best: Vec<NodeId> = usable.chain([assignment.node]).collect();
-        let rank = |node: &NodeId| (zones.of(*node) == zones.of(view.me), *node != assignment.node);
+        let rank = |node: &NodeId| {
+            let is_standby = *node != assignment.node;
+            (is_delayed && is_standby, zones.of(*node) == zones.of(view.me), is_standby)
+        };
         let best_rank = best.iter().map(rank).max();
         best.retain(|node| Some(rank(node)) == best_rank);
 

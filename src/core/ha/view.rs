@@ -160,6 +160,14 @@ impl NodeView {
         Capabilities::unmarked(self.kind).is_replica()
     }
 
+    /// Returns whether this node is a delayed replica whose database only an operator may replace, and none has (L37).
+    pub fn keeps_delayed_data(&self) -> bool {
+        let own = DataMember { node: self.me, incarnation: self.persistent.incarnation };
+        Capabilities::unmarked(self.kind).is_delayed()
+            && self.persistent.data == DataState::Intact
+            && !self.goals.rebuilding.contains(&own)
+    }
+
     /// Returns whether the cluster runs PostgreSQL.
     pub fn has_database(&self) -> bool {
         self.services.is_none()

@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! resume.rs        resumes an interrupted backup: compares files, fetches the differences
+//! restored.rs      installs a copy from the backups instead
 //! file_list.rs     the source's files that belong in a backup
 //! wal_copy.rs      the WAL that makes the copied files consistent
 //! staged_files.rs  the files received so far, and which of them are verified
@@ -18,6 +19,7 @@
 pub mod disk_space;
 mod file_list;
 mod install;
+pub mod restored;
 mod resume;
 mod source;
 mod staged_files;
@@ -113,6 +115,24 @@ fn parse_progress(line: &str) -> Option<BaseBackupProgress> {
     Some(BaseBackupProgress { done_kib: done.trim().parse().ok()?, total_kib: total.trim().parse().ok()? })
 }
 
+async fn lock_copy(layout: &PostgresLayout) -> Result<OperationLock, PgError> {
+    Ok(OperationLock::acquire(&layout.config_dir().join("copy.lock"), "copy", Duration::from_secs(10)).await?)
+}
+
+/// Turns the complete copy in the staging directory into a durable standby of this node.
+fn finish_copy(layout: &PostgresLayout) -> Result<(), PgError> {
+    let beside = layout.new_data_staging_dir().data();
+    // The source's signal files and settings do not apply to this node.
+    for name in ["recovery.signal", "promote", "postmaster.opts"] {
+        remove_file(&beside.join(name))?;
+    }
+    strip_auto_conf(layout, &beside)?;
+    put_standby_signal(layout, &beside)?;
+    let folder = fs::File::open(&beside).map_err(file_error("open", &beside))?;
+    // One sync of the file system instead of one for each of thousands of files.
+    rustix::fs::syncfs(&folder).map_err(|error| file_error("make durable", &beside)(error.into()))
+}
+
 impl BaseBackup {
     /// Takes the base backup and installs it, ready to start as a standby. PostgreSQL must be stopped, and the caller
     /// must have persisted `rebuilding` (L19). Can be repeated after a crash at any point.
@@ -123,9 +143,7 @@ impl BaseBackup {
         mut on_progress: impl FnMut(BaseBackupProgress),
     ) -> Result<(), PgError> {
         layout.prepare()?;
-        let lock =
-            OperationLock::acquire(&layout.config_dir().join("copy.lock"), "copy", Duration::from_secs(10)).await?;
-        let lock = Arc::new(lock);
+        let lock = Arc::new(lock_copy(layout).await?);
         if matches!(read_journal(layout)?, None | Some(BackupJournalStep::Copying)) {
             self.copy(programs, layout, &lock, &mut on_progress).await?;
             write_journal(layout, &BackupJournalStep::Copied)?;
@@ -185,15 +203,7 @@ impl BaseBackup {
             let completion = BackupResumer { backup: self, major: programs.major, layout, lock };
             completion.fetch_symlinked_config_files().await?;
         }
-        // The source's signal files and settings do not apply to this node.
-        for name in ["recovery.signal", "promote", "postmaster.opts"] {
-            remove_file(&beside.join(name))?;
-        }
-        strip_auto_conf(layout, &beside)?;
-        put_standby_signal(layout, &beside)?;
-        let folder = fs::File::open(&beside).map_err(file_error("open", &beside))?;
-        // One sync of the file system instead of one for each of thousands of files.
-        rustix::fs::syncfs(&folder).map_err(|error| file_error("make durable", &beside)(error.into()))
+        finish_copy(layout)
     }
 
     /// Runs `pg_basebackup` into an empty staging directory. Files already received are kept if it is interrupted.

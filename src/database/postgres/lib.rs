@@ -51,6 +51,7 @@ mod programs;
 pub mod provision;
 pub mod recovery_point;
 mod remote_session;
+pub mod replay_delay;
 pub mod replay_progress;
 pub mod requirements;
 pub mod restored;

@@ -5,21 +5,24 @@
 //! [ends the recovery](hasup_postgres::offline_recovery), and a standby without a source of WAL serves the result. A
 //! standby that paused at the time would keep the locks of unfinished transactions.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use hasup_backup::catalog::{OtherSpan, RestorePlan};
 use hasup_backup::engine::{Engine, EngineError, FetchedWal, RestoreOptions};
 use hasup_postgres::client::TextRows;
+use hasup_postgres::layout::disk_usage_bytes;
 use hasup_postgres::offline_recovery::{ArchiveFacts, OfflineRecovery, OtherHistory, RecoveryEnd, RecoveryProgress};
+use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
 use hasup_postgres::temporary_server::{Durability, TemporaryServer, node_libraries, run_on_new_thread};
 use hasup_postgres::wal::position::segment_name;
-use hasup_postgres::{ControlData, PgError, PostgresLayout, PostgresPrograms};
+use hasup_postgres::{ControlData, PgError, Postgres, PostgresLayout, PostgresPrograms};
 use tokio::process::Command;
 
 use super::copy_dir::CopyDir;
-use super::{ProgressSink, RestoreError};
+use super::{ProgressSink, RestoreError, file_error};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The space set aside for WAL. Restartpoints remove replayed segments, and the free space is watched in any case.
@@ -47,13 +50,30 @@ impl RestoredCopy {
         plan: &RestorePlan,
         is_low_priority: bool,
     ) -> Result<Self, RestoreError> {
+        let bytes = plan.backup.database_bytes + wal_bytes(plan).min(WAL_BYTES_MAX);
+        Self::create(node, own, plan.postgres_major, bytes, is_low_priority).await
+    }
+
+    /// Like [`prepare`](Self::prepare), for a copy of the running database of `node`.
+    pub async fn prepare_for_standby(node: &PostgresLayout, own: &PostgresPrograms) -> Result<Self, RestoreError> {
+        let tables = node.pgdata.join("base");
+        let bytes = run_blocking(move || Ok(disk_usage_bytes(&tables))).await?;
+        Self::create(node, own, None, bytes, false).await
+    }
+
+    async fn create(
+        node: &PostgresLayout,
+        own: &PostgresPrograms,
+        major: Option<u32>,
+        bytes: u64,
+        is_low_priority: bool,
+    ) -> Result<Self, RestoreError> {
         if rustix::process::geteuid().is_root() {
             return Err(RestoreError::Refused("a copy of the database is never restored as root".to_owned()));
         }
 
-        let programs = super::programs::find(own, plan.postgres_major).await?;
+        let programs = super::programs::find(own, major).await?;
         let libraries = node_libraries(own, node).await;
-        let bytes = plan.backup.database_bytes + wal_bytes(plan).min(WAL_BYTES_MAX);
         let data_dir = node.data_dir.clone();
         let directory = run_blocking(move || CopyDir::create(&data_dir, bytes)).await?;
         let layout =
@@ -119,6 +139,57 @@ impl RestoredCopy {
             FetchedWal::read(plan, &recovery.pgdata)?.check_end(end.lsn).map_err(EngineError::from)?;
         }
         Ok(end)
+    }
+
+    /// Copies `standby`, which runs on this node and whose replay stands still at `point`. Leaves the copy shut down.
+    ///
+    /// The standby itself cannot be read instead: it usually waits before the commit of the very transaction that is to
+    /// be undone, and so holds its locks.
+    pub async fn copy_standby(
+        &mut self,
+        standby: &Postgres,
+        point: &ReplayPoint,
+        progress: ProgressSink<'_>,
+    ) -> Result<(), RestoreError> {
+        let (layout, tablespaces_dir) = (self.server.layout.clone(), self.directory.path().join("tablespaces"));
+        let mut command = self.server.command("pg_basebackup")?;
+        command.env("PGHOST", standby.layout().socket_dir()).env("PGPORT", standby.settings().port.to_string());
+        command.args(["--wal-method=none", "--checkpoint=fast", "--no-sync", "--no-manifest", "--no-verify-checksums"]);
+        command.arg("--pgdata").arg(&layout.pgdata).args(tablespace_mappings(standby.layout(), &tablespaces_dir)?);
+        progress("copying the replica", None);
+        tokio::select! {
+            copied = run_to_end("pg_basebackup", &mut command) => copied?,
+            full = self.directory.wait_until_full() => return Err(full),
+        }
+
+        self.server.prepare()?;
+        layout.write_volatile(&layout.pgdata.join("postgresql.auto.conf"), b"")?;
+        let wal_dir = standby.layout().wal_dir().display().to_string().replace('%', "%%").replace('\'', r"'\''");
+        let mut settings = vec![("restore_command", format!("cp '{wal_dir}'/%f \"%p\" 2>/dev/null"))];
+        // A target is only reached if a record follows it.
+        let has_target = point.wait != Some(ReplayRest::Wal);
+        if has_target {
+            settings.push(("recovery_target_lsn", point.lsn.to_string()));
+            settings.push(("recovery_target_inclusive", "off".to_owned()));
+        }
+        let recovery = OfflineRecovery {
+            programs: self.server.programs.clone(),
+            settings,
+            archive: ArchiveFacts { start: None, end: point.lsn, ordered: Vec::new(), other_histories: Vec::new() },
+            pgdata: layout.pgdata,
+            scratch_dir: layout.data_dir,
+            tablespaces_dir,
+        };
+        progress("replaying WAL", None);
+        let end = tokio::select! {
+            end = recovery.replay_and_end_recovery_with(&mut self.server, |_| {}) => end.map_err(into_restore_error)?,
+            full = self.directory.wait_until_full() => return Err(full),
+        };
+        if !has_target && end.last_commit_ms > Some(point.time_ms) {
+            let why = "the replica has received more WAL while it was copied. Run the command again";
+            return Err(RestoreError::Refused(why.to_owned()));
+        }
+        Ok(())
     }
 
     /// Starts the read-only server, and waits until it accepts connections.
@@ -215,6 +286,22 @@ pub fn archive_facts(plan: &RestorePlan) -> ArchiveFacts {
         ordered: plan.ordered.clone(),
         other_histories: plan.other_spans.iter().map(to_history).collect(),
     }
+}
+
+/// Returns the arguments with which `pg_basebackup` copies each tablespace of `node` to a directory below `parent`.
+fn tablespace_mappings(node: &PostgresLayout, parent: &Path) -> Result<Vec<String>, RestoreError> {
+    let links = node.pgdata.join("pg_tblspc");
+    let escape = |path: &Path| path.display().to_string().replace('=', r"\=");
+    let mut arguments = Vec::new();
+    for entry in fs::read_dir(&links).map_err(file_error("read", &links))? {
+        let entry = entry.map_err(file_error("read", &links))?;
+        if entry.path().is_symlink() {
+            let location = fs::read_link(entry.path()).map_err(file_error("read", &entry.path()))?;
+            let copy = parent.join(entry.file_name());
+            arguments.push(format!("--tablespace-mapping={}={}", escape(&location), escape(&copy)));
+        }
+    }
+    Ok(arguments)
 }
 
 /// Returns the most WAL that the plan may have to replay.

@@ -143,6 +143,15 @@ async fn fetch_log(
 
 /// Sends `request` to the other node `node`, which responds with a `Result` in JSON.
 async fn ask_peer<T: DeserializeOwned>(cluster: &Cluster, node: NodeId, request: &PeerNotice) -> Result<T, ApiError> {
+    ask_peer_within(cluster, node, request, PEER_TIMEOUT).await
+}
+
+pub(super) async fn ask_peer_within<T: DeserializeOwned>(
+    cluster: &Cluster,
+    node: NodeId,
+    request: &PeerNotice,
+    limit: Duration,
+) -> Result<T, ApiError> {
     let state = cluster.store.state();
     let name = member_name(node, &state);
     if !all_members_support(&state, Gate::DatabaseService) {
@@ -154,7 +163,7 @@ async fn ask_peer<T: DeserializeOwned>(cluster: &Cluster, node: NodeId, request:
 
     let failure = |why: String| ApiError::new(ErrorCode::Unavailable, format!("{name} did not respond: {why}"));
     let json = serde_json::to_vec(request).map_err(|error| failure(error.to_string()))?;
-    match cluster.network.peers.call(node, MemberProtocol::Bulk, PeerRequest::Notice(json), PEER_TIMEOUT).await {
+    match cluster.network.peers.call(node, MemberProtocol::Bulk, PeerRequest::Notice(json), limit).await {
         Ok(PeerResponse::Admin(json)) => {
             serde_json::from_slice::<Result<T, ApiError>>(&json).map_err(|error| failure(error.to_string()))?
         }

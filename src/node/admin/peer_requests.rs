@@ -221,6 +221,10 @@ impl PeerDispatcher {
                         let activity = query_local_activity(&self.cluster, &self.database, with_texts).await;
                         Ok(PeerResponse::Admin(serde_json::to_vec(&activity).map_err(peer_refusal_because)?))
                     }
+                    PeerNotice::Replay(order) => {
+                        let outcome = super::delay::follow_order(&self.cluster, &self.database, order).await;
+                        Ok(PeerResponse::Admin(serde_json::to_vec(&outcome).map_err(peer_refusal_because)?))
+                    }
                     PeerNotice::ServerLog { from_ms } => {
                         let log = read_local_log(&self.cluster, &self.database, from_ms).await;
                         Ok(PeerResponse::Admin(serde_json::to_vec(&log).map_err(peer_refusal_because)?))

@@ -20,6 +20,11 @@ pub(super) async fn set_replica(cluster: &Cluster, name: &str, is_replica: bool)
             "{name} is a witness and holds no database. Nothing was changed. Remove it, and let it join again"
         )));
     }
+    if capabilities.is_delayed() {
+        return Err(refusal_error(format!(
+            "{name} is a delayed replica, and stays one. Nothing was changed. Remove it, and let it join without --delay"
+        )));
+    }
     if !is_replica {
         return turn_into_data_node(cluster, name).await;
     }

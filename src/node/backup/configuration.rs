@@ -82,7 +82,9 @@ fn describe_members(state: &ReplicatedState) -> Vec<String> {
     let zones = zones_of(state);
     for (member, default_priority) in state.members.values().zip((0..=FIRST_NODE_PRIORITY).rev()) {
         let name = &member.name;
-        if member.capabilities().is_replica() {
+        if member.capabilities().is_delayed() {
+            lines.push(format!("{name} was a delayed replica: join it with `--delay DURATION`"));
+        } else if member.capabilities().is_replica() {
             lines.push(format!("{name} was a replica: join it with `--replica`"));
         } else if !member.capabilities().holds_data {
             lines.push(format!("{name} was a witness: join it with `--mode witness`"));

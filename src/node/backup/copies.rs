@@ -9,24 +9,30 @@ use hasup_api::restore_copy::{CopyPlan, CopyPollBody, CopyStartBody, CopyState, 
 use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_about;
+use hasup_base::types::NodeId;
+use hasup_postgres::replay_delay::ReplayPoint;
 use hasup_restore::copy::RestoredCopy;
 use hasup_restore::fallback::CopyHost;
 use hasup_restore::load::{LoadRequest, Loaded};
-use hasup_restore::{RestoreError, copy_dir, database, table};
+use hasup_restore::{ProgressSink, RestoreError, copy_dir, database, table};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use super::peer::{self, BackupPeerRequest};
 use super::records::{BackupSettings, CatalogRecord};
 use super::sql_sessions::ActiveNodeSql;
 use super::{BackupParts, now_ms};
 use crate::cluster::errors::refusal_error;
+use crate::cluster::replicas::find_delayed_replica;
+use crate::database::delay::is_held_at;
 
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of flushes for one plan. One is enough unless the active node's clock is behind.
 const FLUSHES_MAX: usize = 3;
 /// The time without a poll after which a job is cancelled, as its command must have been killed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of cleanups after which the active node also looks for unfinished databases.
@@ -86,9 +92,18 @@ fn require_data_node(parts: &BackupParts) -> Result<(), ApiError> {
     }
 }
 
-/// Chooses the backup for a request. Has the latest WAL archived first, if the archive may not reach far enough yet.
+/// Chooses the backup for an operator's request.
 pub(super) async fn plan(parts: &BackupParts, at_ms: u64, choice: &RestoreChoice) -> Result<CopyPlan, ApiError> {
     require_data_node(parts)?;
+    plan_from_archive(parts, at_ms, choice).await
+}
+
+/// Chooses a backup. Has the latest WAL archived first, if the archive may not reach far enough yet.
+pub(super) async fn plan_from_archive(
+    parts: &BackupParts,
+    at_ms: u64,
+    choice: &RestoreChoice,
+) -> Result<CopyPlan, ApiError> {
     let target = parts.target.require().await?;
     let has_quorum = async || parts.cluster.store.read().await.is_ok();
     if matches!(choice.point, Some(WalPoint::RestorePoint(_))) && has_quorum().await {
@@ -133,9 +148,34 @@ pub(super) async fn plan(parts: &BackupParts, at_ms: u64, choice: &RestoreChoice
     }
 }
 
-/// Starts a job, and returns its state at once.
-pub(super) fn start(parts: &BackupParts, request: CopyStartBody) -> Result<CopyState, ApiError> {
-    require_data_node(parts)?;
+/// Returns the other node on which a restore from the delayed replica `name` runs, or `None` if it runs here.
+fn other_replica(parts: &BackupParts, name: Option<&str>) -> Result<Option<NodeId>, ApiError> {
+    let replica = name.map(|name| find_delayed_replica(&parts.cluster.store.state(), name)).transpose()?;
+    Ok(replica.filter(|node| *node != parts.cluster.local_node.me))
+}
+
+/// Starts a job here or on its replica, and returns its state at once.
+pub(super) async fn start(parts: &BackupParts, request: CopyStartBody) -> Result<CopyState, ApiError> {
+    match other_replica(parts, request.from_replica.as_deref())? {
+        Some(node) => {
+            peer::call(&parts.cluster, node, &BackupPeerRequest::CopyStart(request.into()), PEER_TIMEOUT).await
+        }
+        None => start_here(parts, request),
+    }
+}
+
+/// Returns the state of a job here or on its replica, or its error.
+pub(super) async fn poll(parts: &BackupParts, body: CopyPollBody) -> Result<CopyState, ApiError> {
+    match other_replica(parts, body.from_replica.as_deref())? {
+        Some(node) => peer::call(&parts.cluster, node, &BackupPeerRequest::CopyPoll(body), PEER_TIMEOUT).await,
+        None => parts.copies.poll(&body),
+    }
+}
+
+pub(super) fn start_here(parts: &BackupParts, request: CopyStartBody) -> Result<CopyState, ApiError> {
+    if request.from_replica.is_none() {
+        require_data_node(parts)?;
+    }
     let mut job = parts.copies.job.lock();
     if job.as_ref().is_some_and(|job| job.is_running) {
         return Err(refusal_error(
@@ -143,8 +183,8 @@ pub(super) fn start(parts: &BackupParts, request: CopyStartBody) -> Result<CopyS
         ));
     }
     let id = uuid::Uuid::new_v4().simple().to_string();
-    let state =
-        CopyState { id, progress: RestoreStep::new("choosing a backup", None), restored: None, warnings: Vec::new() };
+    let step = if request.from_replica.is_some() { "checking the replica" } else { "choosing a backup" };
+    let state = CopyState { id, progress: RestoreStep::new(step, None), restored: None, warnings: Vec::new() };
     *job = Some(Job {
         state: state.clone(),
         request: Some(request),
@@ -178,7 +218,7 @@ pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
             copy.remove().await;
         }
         if let Ok((loaded, _)) = &result {
-            tracing::info!(name = loaded.name, database = request.database, "restored a copy from the backups");
+            tracing::info!(name = loaded.name, database = request.database, "restored a copy");
         }
         parts.copies.update(|job| {
             job.is_running = false;
@@ -205,17 +245,67 @@ async fn restore(
     body: &CopyStartBody,
     has_met_damage: &AtomicBool,
 ) -> Result<(Loaded, u64), ApiError> {
-    let CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed } = body.clone();
+    let CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed, from_replica } =
+        body.clone();
     let mut request = LoadRequest { at_ms, database, new_name, trusted_roles, skip_failed };
     let progress =
         |step: &str, percent| parts.copies.update(|job| job.state.progress = RestoreStep::new(step, percent));
-    let CopyPlan { plan, warning } = plan(parts, at_ms, &choice).await?;
-    let target = parts.target.require().await?;
+    let check = async |request: &LoadRequest| {
+        sql.follow_active_node()?;
+        match table {
+            Some(_) => table::check(sql, request).await?,
+            None => database::check(sql, request).await?,
+        }
+        Ok::<_, ApiError>(())
+    };
+
+    let copy = if from_replica.is_some() {
+        let (point, postgres) = (held_point(parts).await?, &parts.database.postgres);
+        request.at_ms = point.time_ms;
+        check(&request).await?;
+        let copy = copy.insert(RestoredCopy::prepare_for_standby(postgres.layout(), postgres.programs()).await?);
+        copy.copy_standby(postgres, &point, &progress).await?;
+        copy
+    } else {
+        let plan = plan(parts, at_ms, &choice).await?;
+        check(&request).await?;
+        let (copy, reached_ms) = restore_backup(parts, copy, plan, &progress, has_met_damage).await?;
+        request.at_ms = reached_ms;
+        copy
+    };
+
+    copy.start().await?;
+    copy.require_database(&request.database).await?;
     sql.follow_active_node()?;
-    match table {
-        Some(_) => table::check(sql, &request).await?,
-        None => database::check(sql, &request).await?,
-    }
+    let loaded = match &table {
+        Some(table) => table::restore(sql, copy, &request, table, &progress).await?,
+        None => database::restore(sql, copy, &request, &progress).await?,
+    };
+    Ok((loaded, request.at_ms))
+}
+
+/// Returns the point at which this delayed replica is held. A replica that replays could pass the mistake meanwhile.
+async fn held_point(parts: &BackupParts) -> Result<ReplayPoint, ApiError> {
+    let (name, delay) = (&parts.cluster.local_node.name, &parts.database.delay);
+    let point = delay.observe().await;
+    let is_held = |point: &ReplayPoint| delay.order(&parts.cluster).is_some_and(|order| is_held_at(order, point));
+    point.filter(is_held).ok_or_else(|| {
+        refusal_error(format!(
+            "{name} is not held. Nothing was done. Run `hasup nodes hold {name}` or `hasup nodes advance {name} --to \
+             TIME` first"
+        ))
+    })
+}
+
+/// Restores the backup of `plan` into `copy`, and returns that with the time of its data.
+async fn restore_backup<'a>(
+    parts: &BackupParts,
+    copy: &'a mut Option<RestoredCopy>,
+    CopyPlan { plan, warning }: CopyPlan,
+    progress: ProgressSink<'_>,
+    has_met_damage: &AtomicBool,
+) -> Result<(&'a mut RestoredCopy, u64), ApiError> {
+    let target = parts.target.require().await?;
     let (postgres, is_low_priority) = (&parts.database.postgres, parts.role.current().is_active_at(boot_now()));
     let host = CopyHost {
         layout: postgres.layout(),
@@ -231,16 +321,7 @@ async fn restore(
     if let Some(warning) = warning {
         warn(warning);
     }
-    let (copy, reached_ms) = host.restore(copy, plan, &progress, &warn).await?;
-    request.at_ms = reached_ms;
-    copy.start().await?;
-    copy.require_database(&request.database).await?;
-    sql.follow_active_node()?;
-    let loaded = match &table {
-        Some(table) => table::restore(sql, copy, &request, table, &progress).await?,
-        None => database::restore(sql, copy, &request, &progress).await?,
-    };
-    Ok((loaded, reached_ms))
+    Ok(host.restore(copy, plan, progress, &warn).await?)
 }
 
 pub(super) async fn prepare_copy(
@@ -264,8 +345,11 @@ pub(super) async fn clean_up_continuously(parts: Arc<BackupParts>) {
             tracing::warn!(error, "an abandoned copy of the database could not be removed");
         }
         reported = failure;
-        let has_target = parts.cluster.store.state().record_index::<BackupSettings>() != 0;
-        if round == 0 && has_target && parts.role.current().is_active_at(boot_now()) {
+        let state = parts.cluster.store.state();
+        let can_restore = state.record_index::<BackupSettings>() != 0
+            || state.members.values().any(|member| member.capabilities().is_delayed());
+        drop(state);
+        if round == 0 && can_restore && parts.role.current().is_active_at(boot_now()) {
             // PostgreSQL's failures are reported elsewhere, and the next round tries again.
             let _retried = parts.sql_sessions.drop_abandoned_objects().await;
         }

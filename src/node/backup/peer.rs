@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hasup_api::backup::BackupEnableBody;
 use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::restore_copy::{CopyPollBody, CopyStartBody};
 use hasup_base::types::NodeId;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::records::BackupSettings;
 use super::sql_sessions::SqlRequest;
-use super::{BackupParts, enable, probe};
+use super::{BackupParts, copies, enable, probe};
 use crate::cluster::{Cluster, member_name, with_member_names};
 
 /// The time allowed for the network, in addition to the time for the work that a request asks for.
@@ -34,6 +35,10 @@ pub(crate) enum BackupPeerRequest {
     Sql(SqlRequest),
     /// List the target's backups for a witness. Answered with `BackupList`.
     List,
+    /// To a delayed replica: start to restore from its database. Answered with `CopyState`.
+    CopyStart(Box<CopyStartBody>),
+    /// To a delayed replica: report the state of that restore. Answered with `CopyState`.
+    CopyPoll(CopyPollBody),
 }
 
 /// Returns the active node, or `None` if that is this node.
@@ -73,6 +78,8 @@ pub(crate) async fn respond(parts: &BackupParts, request: &[u8]) -> Vec<u8> {
         Ok(BackupPeerRequest::Progress) => encode(Ok(parts.runner.progress())),
         Ok(BackupPeerRequest::Sql(request)) => encode(parts.sql_sessions.handle(request).await),
         Ok(BackupPeerRequest::List) => encode(super::requests::list_here(parts).await),
+        Ok(BackupPeerRequest::CopyStart(body)) => encode(copies::start_here(parts, *body)),
+        Ok(BackupPeerRequest::CopyPoll(body)) => encode(parts.copies.poll(&body)),
         Err(error) => {
             let text = format!(
                 "{} runs an older release, and cannot read the request: {error}",

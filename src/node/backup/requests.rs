@@ -41,8 +41,8 @@ pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiRe
         BackupRequest::CopyPlan(body) => {
             Ok(ApiResponse::CopyPlan(copies::plan(parts, body.at_ms, &body.choice).await?))
         }
-        BackupRequest::CopyStart(body) => Ok(ApiResponse::CopyState(copies::start(parts, *body)?)),
-        BackupRequest::CopyPoll(body) => Ok(ApiResponse::CopyState(parts.copies.poll(&body)?)),
+        BackupRequest::CopyStart(body) => Ok(ApiResponse::CopyState(copies::start(parts, *body).await?)),
+        BackupRequest::CopyPoll(body) => Ok(ApiResponse::CopyState(copies::poll(parts, body).await?)),
         BackupRequest::Disable => {
             archive_before_stopping(parts, DISABLE_FLUSH_TIMEOUT).await;
             disable(&parts.cluster).await

@@ -51,6 +51,8 @@ pub(crate) enum PeerNotice {
     /// A request for the major version and the next transaction ID of the node's database. The response is an `Option` of
     /// `DatabaseVersion` in JSON. It needs [`Gate::MajorUpgrade`].
     DatabaseVersion,
+    /// An order to a delayed replica. The response is a `Result` of a flag for a change and a message, in JSON.
+    Replay(hasup_api::replica::ReplayOrder),
 }
 
 /// Sends `notice` to every other data node that understands it.

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use hasup_api::error::ApiError;
 use hasup_base::gate::Gate;
 use hasup_base::types::NodeId;
 use hasup_ha::replica::MAX_REPLICAS;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord, releases};
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
+use super::errors::refusal_error;
+use super::{Cluster, find_member};
 
 /// The members whose removal ends with their becoming a replica. An entry counts only while its node is being removed.
 /// Since 0.24.0.
@@ -28,6 +30,14 @@ pub(crate) fn stays_as_replica(state: &ReplicatedState, node: NodeId) -> Result<
 /// Returns whether `node` is a member and a replica.
 pub(crate) fn is_replica(state: &ReplicatedState, node: NodeId) -> bool {
     state.members.get(&node).is_some_and(|member| member.capabilities().is_replica())
+}
+
+/// Returns the id of the member `name`, if it is a delayed replica.
+pub(crate) fn find_delayed_replica(state: &ReplicatedState, name: &str) -> Result<NodeId, ApiError> {
+    let member = find_member(state, name)?;
+    member.capabilities().is_delayed().then_some(member.id).ok_or_else(|| {
+        refusal_error(format!("{name} is no delayed replica. Nothing was done. See `hasup manual replicas`"))
+    })
 }
 
 /// Returns why the cluster can have no further replica, as a clause, or `None` if it can.

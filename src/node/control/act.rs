@@ -336,7 +336,10 @@ impl StepExecutor {
             self.guard.client()?.stop(StopMode::Immediate { kill_after: SIGKILL_DELAY }).await?;
             // With PostgreSQL stopped, only its configuration files determine which node it may follow.
             self.database.postgres.revoke_replication(limit).await?;
-        } else if has_small_backlog(&self.database) && stop_if_wal_is_corrupt(&self.database, &self.guard).await {
+        } else if !self.cluster.local_node.is_delayed()
+            && has_small_backlog(&self.database)
+            && stop_if_wal_is_corrupt(&self.database, &self.guard).await
+        {
             self.database.postgres.revoke_replication(limit).await?;
         }
         let fetched = self.database.source.wal_fetch_source_and_end();
@@ -752,7 +755,8 @@ impl StepExecutor {
         }
         self.record_outside_promotion()?;
         self.cluster_settings.update_sizing().await;
-        let spec = required_settings::prepare_start(&self.database.postgres, None, &members).await?;
+        let mut spec = required_settings::prepare_start(&self.database.postgres, None, &members).await?;
+        spec.args.extend(self.database.delay.apply(&self.cluster)?);
         self.database.timeline_limit.reset()?;
         let promoted = self.cluster.store.state().assignment.as_ref().map(|record| record.value.promoted);
         let may_end_again = self.database.startup.diagnose_and_record_previous_exit(promoted);

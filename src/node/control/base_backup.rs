@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use hasup_base::codec;
 use hasup_base::gate::Gate;
-use hasup_base::types::NodeId;
+use hasup_base::types::{NodeId, Timeline};
 use hasup_ha::record::DataMember;
 use hasup_ha::view::PostgresJob;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::SslPaths;
+use hasup_postgres::basebackup::restored::is_first_copy;
 use hasup_postgres::basebackup::{BaseBackup, is_checksum_failure, is_interruption};
 use hasup_postgres::layout::exists;
 use hasup_postgres::requirements::DatabaseRequirements;
@@ -19,6 +20,7 @@ use hasup_store::tables::releases;
 use tokio::time::{Instant, timeout_at};
 
 use super::step::{StepError, replication_source};
+use crate::backup::{BackupParts, first_copy};
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::{Cluster, member_name};
 use crate::database::copy_source::{
@@ -44,6 +46,9 @@ const MAX_NAMED_SOURCE_FAILURES: u32 = 5;
 pub(crate) struct BaseBackupClient {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
+    backup: Arc<BackupParts>,
+    /// Whether this daemon has tried to take the database from the backups.
+    has_tried_backups: AtomicBool,
     /// The rate limit for a base backup, in KiB per second.
     copy_rate_kib: Option<u32>,
     /// The attempts to copy a named source that have failed without progress since the last complete backup.
@@ -53,14 +58,48 @@ pub(crate) struct BaseBackupClient {
 }
 
 impl BaseBackupClient {
-    pub(crate) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>, copy_rate_kib: Option<u32>) -> Self {
+    pub(crate) fn new(backup: &Arc<BackupParts>, copy_rate_kib: Option<u32>) -> Self {
         Self {
-            cluster: Arc::clone(cluster),
-            database: Arc::clone(database),
+            cluster: Arc::clone(&backup.cluster),
+            database: Arc::clone(&backup.database),
+            backup: Arc::clone(backup),
+            has_tried_backups: AtomicBool::new(false),
             copy_rate_kib,
             named_source_failures: AtomicU32::new(0),
             has_met_invalid_page: AtomicBool::new(false),
         }
+    }
+
+    /// Takes a node's first database from the backups, if that spares `active`, which writes `timeline`. Returns the
+    /// backup's label, or `None` if a base backup is needed.
+    pub(super) async fn restore_first_copy(
+        &self,
+        active: NodeId,
+        timeline: Timeline,
+        ssl: SslPaths,
+    ) -> Result<Option<String>, StepError> {
+        let postgres = &self.database.postgres;
+        // The backups' engine cannot limit its rate.
+        let is_free_choice = self.copy_rate_kib.is_none() && self.stored_source()?.is_none();
+        if !is_free_choice || !is_first_copy(postgres.layout())? || self.has_tried_backups.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let Some(label) = first_copy::choose_backup(&self.backup, active) else { return Ok(None) };
+        let source = self.base_backup_params(active, active, ssl)?;
+        self.has_tried_backups.store(true, Ordering::Relaxed);
+
+        tracing::info!(backup = label, "restoring the database from the backups");
+        let restored = async {
+            let pgdata = first_copy::restore(&self.backup, &label, active, timeline).await.map_err(|it| it.message)?;
+            let installed = source.install_restored(postgres.programs(), postgres.layout(), &pgdata).await;
+            installed.map_err(|error| format_error_chain(&error))
+        };
+        let restored = restored.await;
+        self.database.measurements.record_base_backup_progress(None);
+        if let Err(error) = &restored {
+            tracing::warn!(error, "could not restore the database from the backups; taking a base backup instead");
+        }
+        Ok(restored.ok().map(|()| label))
     }
 
     /// Takes a base backup, as a rule from `active`, and returns the source node.

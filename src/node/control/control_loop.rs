@@ -307,7 +307,12 @@ impl ControlLoop {
                     || upgrade.held_back() == Some(self.cluster.local_node.me)
             });
             let is_heard = !is_stopped_for_upgrade && heard.is_some_and(|peer| peer.is_recently_reachable(boot_now()));
-            if self.database.source.search_log_for_receiver_errors(record.value.node, is_heard) {
+            // A delayed replica asks for WAL from its replay position, although it has that WAL on its disk.
+            let has_replayed_all =
+                || self.database.last_observation().live_facts().is_some_and(|it| it.ran_out_of_local_wal);
+            if (!self.cluster.local_node.is_delayed() || has_replayed_all())
+                && self.database.source.search_log_for_receiver_errors(record.value.node, is_heard)
+            {
                 self.spawn_wal_removal_check(&record.value);
             }
             // A database that is being rebuilt may legitimately wait for WAL from its source.
@@ -325,6 +330,12 @@ impl ControlLoop {
         self.cluster.role.quorum.lock().observe(&view);
         let mut plan = with_member_names(&state, || decide(&view));
         switch_rules.restrict_plan(&mut plan);
+        if let Some(replica) =
+            plan.lease_intent.report.replica.as_mut().filter(|_| self.cluster.local_node.is_delayed())
+        {
+            let stays_behind = plan.waiting_on.contains(&NodeWaitReason::RebuildOrder);
+            replica.delay = Some(self.database.delay.report(&self.cluster, stays_behind));
+        }
         if publish::has_stale_assignment(&view) {
             plan.replace_stale_wait_reasons();
         }

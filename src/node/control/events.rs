@@ -79,17 +79,27 @@ pub(crate) fn wal_fetch_event(cluster: &Cluster, from: ReplicationSource, until:
     cluster.new_history_event(EventKind::WalFetched, from.generation, why)
 }
 
-/// Creates the event for a finished rebuild. `copied_from` is the source of the base backup, or `None` after a
-/// rewind.
+/// The way in which a node has obtained its database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RebuildMethod {
+    Rewind,
+    /// A base backup of this node.
+    Copy(NodeId),
+    /// A restore of the backup with this label.
+    Backup(String),
+}
+
+/// Creates the event for a finished rebuild.
 pub(crate) fn rebuild_event(
     cluster: &Cluster,
     generation: Generation,
-    copied_from: Option<NodeId>,
+    method: &RebuildMethod,
     fact: String,
 ) -> HistoryEvent {
-    let how = match copied_from {
-        Some(node) => format!("copied from {}", member_name(node, &cluster.store.state())),
-        None => "rewound to the active node's history".to_owned(),
+    let how = match method {
+        RebuildMethod::Rewind => "rewound to the active node's history".to_owned(),
+        RebuildMethod::Copy(node) => format!("copied from {}", member_name(*node, &cluster.store.state())),
+        RebuildMethod::Backup(label) => format!("restored from the backup {label}"),
     };
     let why = DecisionExplanation {
         facts: vec![fact],

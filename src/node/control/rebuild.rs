@@ -17,7 +17,7 @@ use hasup_postgres::{PgError, basebackup};
 use tokio::time::{Instant, timeout_at};
 
 use super::base_backup::BaseBackupClient;
-use super::events::{rebuild_event, rebuild_reason};
+use super::events::{RebuildMethod, rebuild_event, rebuild_reason};
 use super::mutation::inject_rewind_bugs;
 use super::step::{
     CHECKPOINT_TIMEOUT, StepError, fetch_and_compare_timeline_history, reject_other_clusters_database,
@@ -218,12 +218,15 @@ impl DatabaseRebuilder {
                 }
             }
         }
-        let copied_from = if is_rewound {
-            None
+        let method = if is_rewound {
+            RebuildMethod::Rewind
         } else {
-            let copied_from = self.base_backup.take_base_backup(from, ssl, place).await?;
+            let method = match self.base_backup.restore_first_copy(from, source_timeline, ssl.clone()).await? {
+                Some(label) => RebuildMethod::Backup(label),
+                None => RebuildMethod::Copy(self.base_backup.take_base_backup(from, ssl, place).await?),
+            };
             rewind::remove_rewind_journal(&layout)?;
-            Some(copied_from)
+            method
         };
         // The data is consistent once replay reaches this position, as the source's WAL ended before it during the
         // rebuild.
@@ -238,10 +241,12 @@ impl DatabaseRebuilder {
         self.clear_salvage_tracking_after_rebuild()?;
         let fact = failed.map_or(why.clone(), |error| format!("{why}, and the rewind failed: {error}"));
         let mut facts = vec![fact];
-        facts.extend(copied_from.and_then(|node| self.base_backup.describe_replaced_source(node)));
-        facts.extend(copied_from.and_then(|node| self.base_backup.describe_damaged_source(node)));
+        if let RebuildMethod::Copy(node) = method {
+            facts.extend(self.base_backup.describe_replaced_source(node));
+            facts.extend(self.base_backup.describe_damaged_source(node));
+        }
         let fact = [facts, preservation.describe_salvage_for_history()].concat().join("; ");
-        let event = rebuild_event(&self.cluster, generation, copied_from, fact);
+        let event = rebuild_event(&self.cluster, generation, &method, fact);
         self.cluster.record_event(event, false);
         Ok(())
     }

@@ -234,7 +234,7 @@ impl AppPasswordSync {
     /// Checks whether PostgreSQL accepts `password` for the application's role, and counts rejections. Returns `None`
     /// if that cannot be determined.
     async fn check_password_accepted(&self, compared: &mut Option<PasswordCheck>, password: &Password) -> Option<bool> {
-        if !self.cluster.local_node.holds_database()
+        if !self.cluster.local_node.has_current_database()
             || !matches!(self.database.last_observation().facts, PostgresCondition::Live(_))
         {
             return None;

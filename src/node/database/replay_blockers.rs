@@ -49,7 +49,7 @@ const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// promoted meanwhile.
 const OTHER_STANDBY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for the standby's clean shutdown. A killed server has more WAL to replay at its next start.
-const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time without any activity after which a startup process that a new active node waits for counts as hung. Without
 /// a WAL receiver, a working one replays, or tries to start a receiver ten times a second.
 const HUNG_STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -135,7 +135,8 @@ pub(crate) async fn unblock_replay(cluster: Arc<Cluster>, database: Arc<LocalDat
         let blocks_fetch = is_interrupted && database.source.is_fetching_wal();
         let new_active =
             cluster.store.state().assignment.as_ref().filter(|it| !it.value.opened).map(|it| it.value.node);
-        if new_active.is_none() && !blocks_fetch {
+        // No node waits for a replica, and resuming replay at a delayed one's target would promote it.
+        if cluster.local_node.is_replica() || (new_active.is_none() && !blocks_fetch) {
             continue;
         }
 
@@ -181,7 +182,8 @@ pub(crate) async fn restart_standby_on_hung_replay(
         // A promotion has its own timeout. During a cluster pause, PostgreSQL would stay stopped.
         let state = cluster.store.state();
         let me = cluster.local_node.me;
-        let is_waited_for = state.assignment.as_ref().is_some_and(|it| !it.value.opened && it.value.node != me);
+        let is_waited_for = state.assignment.as_ref().is_some_and(|it| !it.value.opened && it.value.node != me)
+            && !cluster.local_node.is_replica();
         let lacks_receiver =
             database.last_observation().live_facts().is_some_and(|live| live.in_recovery && live.receiver.is_none());
         if !is_waited_for || !lacks_receiver || state.goals.pause.is_some() {
@@ -255,7 +257,7 @@ pub(crate) async fn stop_if_wal_is_corrupt(database: &LocalDatabase, guard: &Gua
 }
 
 /// Stops this standby's PostgreSQL, which the control loop then starts again.
-async fn stop_postgres(database: &LocalDatabase, guard: &GuardLink, mode: StopMode) {
+pub(super) async fn stop_postgres(database: &LocalDatabase, guard: &GuardLink, mode: StopMode) {
     let stopped = match guard.client() {
         Ok(client) => client.stop(mode).await.map(drop),
         Err(error) => Err(error),
@@ -268,9 +270,12 @@ async fn stop_postgres(database: &LocalDatabase, guard: &GuardLink, mode: StopMo
 
 /// Ends the queries that block this standby's replay as soon as it revokes a generation, so that the backlog is replayed
 /// while the next active node is chosen. Runs until the node stops.
-pub(crate) async fn end_conflicts_after_revocations(database: Arc<LocalDatabase>) {
+pub(crate) async fn end_conflicts_after_revocations(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
     loop {
         database.revocations.notified().await;
+        if cluster.local_node.is_delayed() {
+            continue;
+        }
         // Without a backlog, a new connection would only compete with the promotion for the CPU.
         let observation = database.last_observation();
         if observation.live_facts().is_none_or(|live| live.in_recovery && live.replay_lsn < live.receive_lsn) {

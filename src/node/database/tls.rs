@@ -197,7 +197,7 @@ impl TlsSync {
                 progress.installer.check(settings, wall_now()).await.map_err(refusal)
             }
             TlsRequest::SetPassword if holds_database => self.set_password().await,
-            TlsRequest::ConfirmPasswordLogin if holds_database => {
+            TlsRequest::ConfirmPasswordLogin if self.cluster.local_node.has_current_database() => {
                 self.follow_store_now().await?;
                 let progress = self.progress.lock().await;
                 progress.installer.confirm_password_login().await.map_err(refusal)

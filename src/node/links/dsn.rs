@@ -163,7 +163,12 @@ pub(crate) fn build_dsn(
 ) -> Dsn {
     let state = cluster.store.state();
     let is_replaced = |member: &Member| matches!(state.goals.replacing.get(&member.id), Some(Some(_)));
-    let replicas = || state.members.values().filter(|member| choice.read_only && member.capabilities().is_replica());
+    let replicas = || {
+        state.members.values().filter(|member| {
+            let capabilities = member.capabilities();
+            choice.read_only && capabilities.is_replica() && capabilities.serves_reads
+        })
+    };
     let data_nodes = || state.members.values().filter(|member| member.capabilities().holds_data);
     let data = || replicas().chain(data_nodes()).filter(|member| !is_replaced(member));
     let lease = ProtocolTiming::from_options(&state.options).lease;

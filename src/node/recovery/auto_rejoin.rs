@@ -136,6 +136,9 @@ async fn find_auto_rejoin_peers(
     database: &LocalDatabase,
     guard: &GuardLink,
 ) -> Result<Vec<NodeId>, String> {
+    if cluster.local_node.is_delayed() {
+        return Err("it is a delayed replica, and a rejoin ends the delay of the data that it has".to_owned());
+    }
     if let Some(why) = FailedRejoin::recent_reason(&cluster.local_node.data_dir) {
         return Err(format!("its last attempt to join failed ({why}); it retries within ten minutes"));
     }

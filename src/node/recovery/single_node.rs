@@ -192,6 +192,12 @@ fn check_recovery(
         None => cluster.consensus.leadership().borrow().voters.clone(),
     };
     let is_replica = cluster.local_node.is_replica();
+    let delay = cluster.role.plan.borrow().lease_intent.report.replica.and_then(|replica| replica.delay);
+    if delay.is_some_and(|delay| delay.state != hasup_ha::replica::DelayState::Delaying) {
+        return Err(refusal_error(format!(
+            "{name} is held, and a recovery replays all of its WAL. Nothing was done. Run `hasup nodes resume {name}` first"
+        )));
+    }
     let survey = RecoveryView {
         now,
         me: cluster.local_node.me,

@@ -184,6 +184,7 @@ impl HealthChecks {
             (true, _) if view.postgres.in_recovery == Some(false) => (true, "it is the primary"),
             (true, _) => (false, "it is not the primary yet"),
             (false, true) => (false, "it was chosen as the active node, but has no lease"),
+            (false, false) if self.cluster.local_node.is_delayed() => (true, "it is a delayed replica"),
             (false, false) if view.is_replica() && view.postgres.is_streaming => (true, "it streams as a replica"),
             (false, false) if follows => (true, "it streams from the active node"),
             (false, false) => (false, "it does not stream from the active node yet"),

@@ -1,5 +1,6 @@
 //! Builds the node's published status of itself and the cluster, in each round of the control loop.
 
+mod delay;
 mod failover_readiness;
 mod failure_cost;
 mod findings;
@@ -390,10 +391,13 @@ impl StatusPublisher {
         findings.problems.splice(0..0, of_members);
 
         let replicas = || nodes.iter().filter(|node| node.capabilities().is_replica() && node.is_reachable);
-        let streaming_replicas = replicas().filter(|node| node.streams_from.is_some()).map(|node| node.id);
+        let streaming_replicas = replicas().filter(|node| node.is_following_replica()).map(|node| node.id);
         let streaming_members = streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(active));
         self.streaming.observe(view.now, streaming_members.chain(streaming_replicas));
-        let idle_replicas = replicas().filter(|node| !self.streaming.has_streamed_recently(node.id));
+        let is_expected = |node: &&NodeStatus| node.delay.as_ref().is_none_or(|delay| !delay.stays_behind);
+        let idle_replicas =
+            replicas().filter(is_expected).filter(|node| !self.streaming.has_streamed_recently(node.id));
+        findings.add(replicas().filter_map(|node| delay::delay_warning(&node.name, node.delay.as_ref()?, wall_now())));
         findings.add(idle_replicas.filter(|_| streaming.is_some()).map(replica_not_streaming_warning));
 
         let expected = idle.iter().flatten().filter(|node| node.held_back_on.is_none());
@@ -1052,6 +1056,7 @@ fn node_status(
             .filter(|_| is_reachable)
             .and_then(|report| report.replica?.source)
             .map(|source| member_name(source, &cluster.store.state())),
+        delay: report.filter(|_| is_reachable).and_then(|report| report.replica?.delay).map(Into::into),
         zone: zones_of(&cluster.store.state()).of(member.id).map(ToString::to_string),
         // A node knows only its own health checks.
         checks: BTreeMap::new(),
@@ -1250,6 +1255,7 @@ pub(crate) mod tests {
             held_back_on: None,
             zone: None,
             streams_from: None,
+            delay: None,
             id: NodeId(id),
             name: format!("n{id}"),
             address: String::new(),

@@ -28,6 +28,7 @@ pub mod problem;
 pub mod progress;
 pub mod query;
 pub mod recovery;
+pub mod replica;
 pub mod request;
 pub mod response;
 pub mod restore_copy;

@@ -66,6 +66,8 @@ pub enum NodeRequest {
         /// Whether the node is a replica instead of a data node.
         replica: Option<bool>,
     },
+    /// Hold, advance or resume the replay of a delayed replica.
+    Replay(super::replica::ReplayBody),
     /// Change the mode of the receiving node, with a switchover if the mode requires one.
     ModeSet { mode: NodeMode },
     /// Remove a node that is not active.
@@ -306,7 +308,7 @@ impl NodeRequest {
             Self::Switchover { .. } | Self::Promote { .. } | Self::ModeSet { .. } => Duration::from_secs(320),
             Self::ConsulRetire | Self::SecretRotate { .. } => Duration::from_secs(90),
             Self::Shutdown { .. } => Duration::from_secs(60),
-            Self::Leave => Duration::from_secs(90),
+            Self::Leave | Self::Replay(_) => Duration::from_secs(90),
             Self::NodesRemove { .. } | Self::LogLost { .. } => Duration::from_secs(60),
             // The files of up to two sources are compared first.
             Self::NodesRebuild { .. } => Duration::from_secs(140),
@@ -374,6 +376,7 @@ impl NodeRequest {
             | Self::ModeSet { .. }
             | Self::NodesRemove { .. }
             | Self::NodesRebuild { .. }
+            | Self::Replay(_)
             | Self::NodesReplace { .. }
             | Self::NodesCancel { .. }
             | Self::NodesMoved { .. }

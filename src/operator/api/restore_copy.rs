@@ -53,6 +53,9 @@ pub struct CopyStartBody {
     /// Whether to leave out the objects that cannot be restored, instead of failing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_failed: bool,
+    /// The held, delayed replica to copy from, instead of a time in the backups. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_replica: Option<String>,
 }
 
 /// The body of a request for the state of a restore. A restore that nobody asks about for 30 s is cancelled.
@@ -63,6 +66,9 @@ pub struct CopyPollBody {
     /// Whether to cancel the restore, unless it is committing.
     #[serde(default)]
     pub cancel: bool,
+    /// The `from_replica` of the restore, which runs on that node. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_replica: Option<String>,
 }
 
 /// The state of the restore of a table or a database. A failed one is reported as an error instead.

@@ -222,6 +222,8 @@ mirror! {
         Witness,
         /// Serves reads, but never votes, confirms commits or becomes active. Since 0.24.0.
         Replica,
+        /// A replica that replays commits after a delay, and gets no reads. Since 0.24.0.
+        DelayedReplica,
     }
 }
 

@@ -402,6 +402,9 @@ pub struct NodeStatus {
     /// The name of the node from which a replica streams. `None` if it does not, and for other members. Since 0.24.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams_from: Option<String>,
+    /// The replay of a reachable delayed replica. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delay: Option<super::replica::DelayStatus>,
 }
 
 impl NodeStatus {
@@ -425,6 +428,11 @@ impl NodeStatus {
         Capabilities::of(self.kind, self.nofailover)
     }
 
+    /// Returns whether the member is a replica that streams, or that first has delayed WAL to replay.
+    pub fn is_following_replica(&self) -> bool {
+        self.streams_from.is_some() || self.delay.as_ref().is_some_and(|it| it.has_wal_to_replay && !it.stays_behind)
+    }
+
     /// Returns the obstacle for which the member's data are no copy to rely on. A standby that only does not stream, as
     /// just after a switchover, still has good data.
     pub fn bad_data(&self) -> Option<&ObstacleStatus> {
@@ -445,7 +453,9 @@ impl NodeStatus {
     pub fn describe_state(&self) -> String {
         match self.held_back_on {
             Some(major) if self.state == Some(NodeState::Rejoining) => format!("held back on {major}"),
-            _ if self.capabilities().is_replica() && self.state == Some(NodeState::Standby) => "replica".to_owned(),
+            _ if self.capabilities().is_replica() && self.state == Some(NodeState::Standby) => {
+                self.delay.as_ref().map_or_else(|| "replica".to_owned(), super::replica::DelayStatus::describe_state)
+            }
             _ => self.state_name().to_owned(),
         }
     }

@@ -129,6 +129,9 @@ pub struct NodeFlags {
     /// The same as --mode replica: the node serves reads, but never votes, confirms commits or takes over
     #[arg(long, conflicts_with_all = ["mode", "witness"])]
     pub replica: bool,
+    /// Make this node a replica that replays commits after this time, like 4h; see `hasup manual replicas`
+    #[arg(long, value_name = "DURATION", conflicts_with = "witness")]
+    pub delay: Option<String>,
     /// Run a cluster without PostgreSQL, for services, addresses, files and keys; a joining node learns this from its
     /// token
     #[arg(long)]
@@ -679,6 +682,26 @@ pub enum NodesCommand {
     ///
     /// Each node must present its certificate at the new address, and must no longer answer at the old one.
     Moved(super::commands::moved::MovedFlags),
+    /// Stop the replay of a delayed replica
+    Hold {
+        /// The delayed replica
+        node: String,
+    },
+    /// Replay a delayed replica up to a time, and hold it there
+    Advance {
+        /// The delayed replica
+        node: String,
+        /// The time of the last commit to replay, like "2026-03-01 14:05" or "10 minutes ago"
+        ///
+        /// A time without a zone is this machine's local time.
+        #[arg(long, value_name = "TIME", value_parser = crate::past_time::parse_past_time)]
+        to: u64,
+    },
+    /// End the hold of a delayed replica
+    Resume {
+        /// The delayed replica
+        node: String,
+    },
     /// Set a node's priority or zone, or make it a replica
     Set {
         /// The node to change

@@ -134,6 +134,7 @@ fn instant_to_echo(command: &Command) -> Option<u64> {
         Command::Why(commands::why::WhyFlags { at }) | Command::Switchover { at, .. } => {
             at.map(|seconds| seconds.saturating_mul(1000))
         }
+        Command::Nodes { command: Some(args::NodesCommand::Advance { to, .. }) } => Some(*to),
         // A restore names where it stops, which is the LSN if there is one.
         Command::Restore(flags) if flags.choice.to_choice().point.is_some() => flags.at,
         _ => None,

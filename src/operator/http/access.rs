@@ -130,6 +130,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         | NodeRequest::ModeSet { .. }
         | NodeRequest::NodesRemove { .. }
         | NodeRequest::NodesRebuild { .. }
+        | NodeRequest::Replay(_)
         | NodeRequest::NodesReplace { .. }
         | NodeRequest::NodesCancel { .. }
         | NodeRequest::LogLost { .. }

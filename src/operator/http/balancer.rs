@@ -273,7 +273,7 @@ fn answer(
             or_503(!is_active && reads_as_standby && !is_synchronous_standby(status) && is_within_limit)
         }
         RoleEndpoint::ReadOnly => {
-            let can_read = status.postgres.is_accepting && !status.postgres.has_read_obstacle;
+            let can_read = status.postgres.is_accepting && !has_read_obstacle(status);
             let reads_cut_off = status.state == NodeState::Minority && can_read && status.not_a_member.is_none();
             // A lag in bytes is unknown without the other nodes, whereas the age of the data is not.
             let is_too_old = matches!(lag, LagLimit::Time(_)) && !is_within_limit;
@@ -299,8 +299,12 @@ fn serves_as_standby(status: &Status) -> bool {
     matches!(status.state, NodeState::Standby | NodeState::Paused)
         // With a stale status, the reported lag would be stale too.
         && status.stale_ms.is_none()
-        && !postgres.has_read_obstacle
+        && !has_read_obstacle(status)
         && (status.cluster.no_database || postgres.is_accepting && postgres.is_in_recovery == Some(true))
+}
+
+fn has_read_obstacle(status: &Status) -> bool {
+    status.postgres.has_read_obstacle || status.node(&status.me).is_some_and(|node| node.capabilities().is_delayed())
 }
 
 /// Returns whether a node without a database is a working member of its cluster.
@@ -653,6 +657,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
             held_back_on: None,
             zone: None,
             streams_from: None,
+            delay: None,
         }
     }
 

@@ -177,6 +177,7 @@ fn nodes(status: &Status, can_act: bool) -> Html {
             },
             html! {
                 (badge(tone, &state))
+                @if let Some(delay) = &node.delay { small { "as of " (delay.describe_data_time()) } }
                 @if let Some(source) = &node.streams_from { small { "from " (source) } }
                 @if can_act && node.state == Some(NodeState::Standby) && node.capabilities().holds_data {
                     " " a.button.small href=(action("actions/promote")) aria-label={ "Promote " (node.name) } {

@@ -94,6 +94,12 @@ pub const SETTINGS: &[SettingDefinition] = &[
         "how this node takes part: auto, master, standby, hot_standby, hot_backup, witness or replica",
     ),
     define_setting("zone", SettingType::Text, "", "the rack, room or availability zone that this machine is in"),
+    define_setting(
+        "delay",
+        SettingType::Text,
+        "",
+        "make this node a replica that replays commits after this time, like 4h",
+    ),
     define_setting("witness", SettingType::Bool, "false", "make this node a witness: it votes, but runs no PostgreSQL"),
     define_setting("no_postgres", SettingType::Bool, "false", "the cluster runs no PostgreSQL; fixed when it starts"),
     define_setting("peer.listen", SettingType::List, "(host_ip)", "hosts to listen on for other nodes"),

@@ -4,8 +4,10 @@ mod listeners;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
 use super::defaults::{SETTINGS, setting};
 use super::host::{Address, Host};
@@ -16,8 +18,11 @@ use super::raw::{
 };
 use super::sizing::check_own_setting;
 use super::{BalancerCredentials, EndpointConfig, LogConfig, LogFormat, NodeConfig, PostgresConfig};
-use crate::types::units::parse_rate;
+use crate::types::units::{parse_duration, parse_rate};
 use crate::types::{NodeMode, NodeName, ZoneName};
+
+/// The delays of a replica. PostgreSQL's limit is just below 25 days.
+const DELAY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24 * 24);
 
 /// The machine's host name and address, from which the defaults of some settings are derived.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -117,7 +122,8 @@ impl ConfigValidator {
             let hint = format!("choose an unprivileged user, like `{}`", super::default_user(has_database));
             self.report_problem("user", problem, &hint);
         }
-        let mode = self.mode();
+        let mut mode = self.mode();
+        let delay = self.delay(&mut mode);
         let zone = self.zone(has_database);
         let peer = self.endpoint("peer", &stand_in, 7400);
         let api = self.endpoint("api", &stand_in, 7401);
@@ -154,6 +160,7 @@ impl ConfigValidator {
             has_database,
             mode,
             zone,
+            delay,
             peer,
             api,
             ui,
@@ -178,6 +185,21 @@ impl ConfigValidator {
                 mode
             }
         }
+    }
+
+    /// Reads the delay of a replica, which implies that `mode`.
+    fn delay(&mut self, mode: &mut NodeMode) -> Option<Duration> {
+        let text = Some(self.text("delay", "")).filter(|text| !text.is_empty())?;
+        let delay = parse_duration(&text).ok().filter(|delay| DELAY_RANGE.contains(delay));
+        if delay.is_none() {
+            self.report_problem("delay", "is not valid", "use a duration from 1s to 24 days, like `4h`");
+        } else if matches!(mode, NodeMode::Auto | NodeMode::Replica) {
+            *mode = NodeMode::Replica;
+        } else {
+            self.report_problem("delay", &format!("contradicts mode = {mode}"), "remove one of them");
+        }
+        // PostgreSQL takes whole milliseconds, and the status shows seconds.
+        delay.map(|delay| Duration::from_secs(delay.as_secs()))
     }
 
     fn zone(&mut self, has_database: bool) -> Option<ZoneName> {

@@ -500,6 +500,12 @@ impl NonActivePlanner<'_> {
     /// would never be established. The data is kept while a synchronous standby set names it, because its WAL position
     /// would be needed if the active node were lost (L11).
     fn plan_rebuild(&self, draft: &mut PlanBuilder<'_>) {
+        if self.view.keeps_delayed_data() {
+            self.keep_postgres_running(draft);
+            self.stop_wal_receiver(Generation(self.a.generation.0.saturating_sub(1)), draft);
+            draft.add_wait_reason(NodeWaitReason::RebuildOrder);
+            return;
+        }
         draft.state = self.state_during_rebuild();
         let (is_paused, is_whole) = (self.view.goals.pause.is_some(), self.view.persistent.data == DataState::Intact);
         if is_paused && is_whole && self.a.opened {

@@ -134,6 +134,8 @@ pub struct SwitchRules {
     is_unknown: bool,
     /// Whether this node's former database must no longer run.
     must_switch: bool,
+    /// Whether this node is a delayed replica that keeps its former database running (L37).
+    stays_behind: bool,
     upgrade: UpgradeRestrictions,
 }
 
@@ -156,13 +158,15 @@ impl SwitchRules {
         let ended = view.persistent.barred.max(view.persistent.resigned);
         let could_replicate = upgrade.is_none_or(|upgrade| upgrade.could_replicate(completed, id));
         let is_needed = !has_begun && could_replicate && replaced.is_some_and(|it| ended < it.generation);
+        let stays_behind = has_former_data && !has_begun && view.keeps_delayed_data();
 
         Self {
             id,
             is_assignment_replaced: replaced.is_some(),
             has_former_data,
             is_unknown: false,
-            must_switch: has_former_data && !is_needed,
+            must_switch: has_former_data && !is_needed && !stays_behind,
+            stays_behind,
             upgrade: upgrade.map(|upgrade| upgrade.restrictions(id, view)).unwrap_or_default(),
         }
     }
@@ -233,14 +237,16 @@ impl SwitchRules {
         }
 
         let is_affected = self.is_assignment_replaced || self.has_former_data || self.is_unknown;
-        let is_former_standby = self.has_former_data && !self.must_switch;
+        let is_former_standby = self.has_former_data && !self.must_switch && !self.stays_behind;
         plan.steps.retain(|step| {
             let rebuilds = matches!(step, Step::Rejoin { .. } | Step::CopyDatabase { .. } | Step::FetchWal { .. });
             let follows = matches!(step, Step::Follow(_) | Step::CheckLineage { .. });
             !((is_affected || self.upgrade.is_converting) && rebuilds || is_affected && follows && !is_former_standby)
         });
 
-        if self.upgrade.is_way_back {
+        if self.stays_behind {
+            plan.waiting_on = vec![NodeWaitReason::RebuildOrder];
+        } else if self.upgrade.is_way_back {
             plan.waiting_on = vec![NodeWaitReason::UpgradeFinish];
         }
     }

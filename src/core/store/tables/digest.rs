@@ -208,6 +208,7 @@ impl DigestEncoder {
             MemberKind::Data => 0,
             MemberKind::Witness => 1,
             MemberKind::Replica => 2,
+            MemberKind::DelayedReplica => 3,
         };
         self.numbers(&[member.id.0, kind, member.priority.into(), member.nofailover.into()]);
         self.bytes(member.name.as_str().as_bytes()).bytes(&member.pulse_key).bytes(member.version.as_bytes());

@@ -74,7 +74,9 @@ select name, setting, sourcefile from pg_file_settings where name is not null an
 
 const CONF_LOAD_TIME_QUERY: &str = "select pg_conf_load_time()::text";
 
-const PENDING_RESTART_QUERY: &str = "select name from pg_settings where pending_restart order by name";
+/// The recovery target of a delayed replica is on the command line, so it always differs from the files.
+const PENDING_RESTART_QUERY: &str =
+    "select name from pg_settings where pending_restart and name <> 'recovery_target_time' order by name";
 
 /// Returns those of `settings` that this node's PostgreSQL rejects, each with its error message.
 ///

@@ -445,6 +445,8 @@ pub struct DynamicSettings {
     pub default_read_only: bool,
     /// Whether new server connections of the pools end themselves, so that no pool sees `default_read_only`.
     pub rejects_pool_logins: bool,
+    /// The `recovery_min_apply_delay` of a delayed replica, and otherwise 0.
+    pub apply_delay_ms: u64,
 }
 
 impl Default for DynamicSettings {
@@ -462,6 +464,7 @@ impl Default for DynamicSettings {
             synchronized_standby_slots: String::new(),
             default_read_only: false,
             rejects_pool_logins: false,
+            apply_delay_ms: 0,
         }
     }
 }
@@ -515,6 +518,9 @@ pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
     if dynamic.primary_conninfo.contains(&format!("application_name='{REPLICA_NAME_PREFIX}")) {
         text.push_str(REPLICA_FEEDBACK_LINE);
     }
+    if dynamic.apply_delay_ms > 0 {
+        let _infallible = writeln!(text, "recovery_min_apply_delay = '{}'", dynamic.apply_delay_ms);
+    }
     if dynamic.syncs_slots && !dynamic.primary_conninfo.is_empty() {
         text.push_str(SYNC_SLOTS_LINE);
     }
@@ -551,6 +557,7 @@ pub fn parse_dynamic(text: &str) -> DynamicSettings {
             synchronized_standby_slots: get("synchronized_standby_slots").unwrap_or_default(),
             default_read_only: text.contains(READ_ONLY_LINE),
             rejects_pool_logins: text.contains(REJECT_POOL_LOGINS_LINE),
+            apply_delay_ms: get("recovery_min_apply_delay").and_then(|text| text.parse().ok()).unwrap_or_default(),
         },
         _ => DynamicSettings::default(),
     }

@@ -86,10 +86,10 @@ pub(super) fn node_problem(status: &Status, node: &NodeStatus, readiness: &Readi
     if expected != NodeState::Standby {
         return None;
     }
-    if !status.links.streaming.contains(&node.id) && node.streams_from.is_none() {
+    if !status.links.streaming.contains(&node.id) && !node.is_following_replica() {
         return Some(format!("{name} does not replicate from the active node"));
     }
-    if node.lag_bytes.max(node.replay_lag_bytes).is_some_and(|lag| lag > LAG_BYTES_MAX) {
+    if node.delay.is_none() && node.lag_bytes.max(node.replay_lag_bytes).is_some_and(|lag| lag > LAG_BYTES_MAX) {
         return Some(format!("{name} lags behind the active node"));
     }
     let mut replicas = status.mirrored.iter().filter(|replica| replica.node == *name && !replica.equal);

@@ -242,7 +242,7 @@ impl ReplayMonitor {
 
             let before = self.cause();
             let condition_before = self.condition();
-            if let Err(error) = self.check().await {
+            if let Err(error) = self.check(cluster.local_node.is_delayed()).await {
                 tracing::debug!(error = %format_error_chain(&error), "could not inspect WAL replay, retrying");
             }
 
@@ -259,7 +259,8 @@ impl ReplayMonitor {
         }
     }
 
-    async fn check(&self) -> Result<(), PgError> {
+    /// A replica that `is_delayed` has unreplayed WAL on purpose, and is judged by the time of its data instead.
+    async fn check(&self, is_delayed: bool) -> Result<(), PgError> {
         let observation = self.tracker.last_observation();
         match observation.facts {
             PostgresCondition::Live(_) | PostgresCondition::Stopped | PostgresCondition::NotReady => {}
@@ -269,7 +270,7 @@ impl ReplayMonitor {
             | PostgresCondition::LoginRejected { .. } => return Ok(()),
         }
 
-        let position = StallPosition::of(&observation);
+        let position = StallPosition::of(&observation).filter(|_| !is_delayed);
         let known = self.state.lock().stall;
         let stall = match known.filter(|stall| Some(stall.position) == position) {
             Some(stall) => self.inspect(stall).await?,
@@ -281,7 +282,7 @@ impl ReplayMonitor {
         let backlog = observation.live_facts().and_then(|live| live.receive_lsn?.0.checked_sub(live.replay_lsn?.0));
         let mut state = self.state.lock();
         state.stall = stall;
-        state.record_backlog(backlog.unwrap_or(0));
+        state.record_backlog(backlog.filter(|_| !is_delayed).unwrap_or(0));
         if is_conclusive && observation.live_facts().is_some() {
             state.observed_at = Some(observation.started_at);
         }

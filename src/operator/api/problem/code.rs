@@ -145,6 +145,8 @@ problem_codes! {
     PostgresFailed = "postgres_failed", "correct the error in the message";
     /// A standby does not stream from the active node.
     StandbyNotStreaming = "standby_not_streaming", "run `hasup status` there";
+    /// A delayed replica is held, can no longer follow the cluster, or is far behind its delay.
+    DelayedReplicaStopped = "delayed_replica_stopped", "resume or rebuild it, as the message says";
     /// A standby makes no progress with the replay of its WAL, or is far behind with it.
     ReplayStuck = "replay_stuck", "run `hasup status` there";
     /// No other node can connect to a node's PostgreSQL.

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hasup_api::postgres::PostgresConfigInfo;
+use hasup_api::replica::{ReplayBody, ReplayOrder};
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_api::roles::{RolesRequest, RolesResponse};
@@ -164,6 +165,11 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Salvage { command } => salvage::request(command.as_ref()),
         Command::History { limit } => NodeRequest::History { limit: *limit },
         Command::Password(flags) => flags.request()?,
+        Command::Nodes { command: Some(NodesCommand::Hold { node }) } => replay_request(node, ReplayOrder::Hold),
+        Command::Nodes { command: Some(NodesCommand::Resume { node }) } => replay_request(node, ReplayOrder::Resume),
+        Command::Nodes { command: Some(NodesCommand::Advance { node, to }) } => {
+            replay_request(node, ReplayOrder::AdvanceTo(*to))
+        }
         Command::Nodes { command: Some(NodesCommand::Cancel { node, .. }) } => {
             NodeRequest::NodesCancel { name: node.clone() }
         }
@@ -299,6 +305,10 @@ fn nodes_set_request(node: &str, changes: &[String]) -> Result<NodeRequest, CliE
         }
     }
     Ok(NodeRequest::NodesSet { name: node.to_owned(), priority, nofailover, zone, replica })
+}
+
+fn replay_request(node: &str, order: ReplayOrder) -> NodeRequest {
+    NodeRequest::Replay(ReplayBody { node: node.to_owned(), order })
 }
 
 /// Formats an API response for the terminal.

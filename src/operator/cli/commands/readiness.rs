@@ -100,7 +100,9 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
         let is_replica = status.node(&status.me).is_some_and(|node| node.capabilities().is_replica());
         let state = if is_replica { "replica" } else { status.state.as_str() };
         let mut text = format!("{name} has joined: {state}, Raft {role}");
-        if is_replica {
+        if status.node(&status.me).is_some_and(|node| node.capabilities().is_delayed()) {
+            text += "\nIt replays commits after its delay, and no read port uses it. See `hasup manual replicas`";
+        } else if is_replica {
             text += "\nIt serves reads, also through the read ports of the other nodes. See `hasup manual replicas`";
         } else if raft == RaftRole::Learner {
             let nodes = status.voting_nodes().count();

@@ -28,6 +28,9 @@ pub(crate) async fn run(cli: &Cli, name: &str, out: OutputWriter) -> Result<(), 
     let is_witness = status.node(name).is_some_and(|node| !node.capabilities().holds_database);
     let is_replica = status.node(name).is_some_and(|node| node.capabilities().is_replica());
     let (what, flag) = match (is_witness, status.cluster.no_database) {
+        _ if status.node(name).is_some_and(|node| node.capabilities().is_delayed()) => {
+            ("PostgreSQL and hasup", " --delay DURATION")
+        }
         _ if is_replica => ("PostgreSQL and hasup", " --replica"),
         (true, _) => ("hasup", " --witness"),
         (false, true) => ("hasup", ""),

@@ -18,10 +18,14 @@ pub struct RestoreFlags {
     ///
     /// A time without a zone is this machine's local time.
     #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
-    #[arg(required_unless_present_any = ["confirm_original_gone", "cancel", "lsn", "restore_point"])]
+    #[arg(required_unless_present_any = ["confirm_original_gone", "cancel", "lsn", "restore_point", "from_replica"])]
     pub(crate) at: Option<u64>,
     #[command(flatten)]
     pub(crate) choice: ChoiceFlags,
+    /// Take the table or database from this held, delayed replica instead of the backups
+    #[arg(long, value_name = "NODE", requires = "database")]
+    #[arg(conflicts_with_all = ["at", "lsn", "restore_point", "backup", "shell", "in_place", "cancel", "confirm_original_gone"])]
+    pub(crate) from_replica: Option<String>,
     /// Open psql on a read-only copy
     #[arg(long, group = "action", conflicts_with_all = ["table", "new_name"])]
     pub(crate) shell: bool,

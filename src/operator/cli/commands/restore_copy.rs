@@ -38,13 +38,17 @@ pub(super) async fn run(cli: &Cli, flags: &RestoreFlags, at_ms: u64, out: Output
     }
     let client = local::client(cli)?;
     let choice = flags.choice.to_choice();
-    print_escaped_to_stderr(&format!("Restoring a copy as of {}", describe_stop(at_ms, choice.point.as_ref())))?;
+    print_escaped_to_stderr(&match &flags.from_replica {
+        Some(replica) => format!("Restoring a copy from {replica}"),
+        None => format!("Restoring a copy as of {}", describe_stop(at_ms, choice.point.as_ref())),
+    })?;
     match flags.database.clone().filter(|_| !flags.shell) {
         None => open_shell(cli, &client, flags, at_ms).await,
         Some(database) => {
             let (table, new_name, trusted_roles) = (flags.table.clone(), flags.new_name.clone(), flags.trust.clone());
-            let skip_failed = flags.skip_failed;
-            let body = CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed };
+            let (skip_failed, from_replica) = (flags.skip_failed, flags.from_replica.clone());
+            let body =
+                CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed, from_replica };
             restore_beside(&client, body, out).await
         }
     }
@@ -134,7 +138,8 @@ async fn request_state(client: &ApiClient, request: BackupRequest) -> Result<Cop
 async fn restore_beside(client: &ApiClient, body: CopyStartBody, out: OutputWriter) -> Result<ExitCode, CliError> {
     let mut interruptions = TerminationSignals::listen().context("listen for signals")?;
     let id = request_state(client, BackupRequest::CopyStart(Box::new(body.clone()))).await?.id;
-    let (mut poll, mut line, mut heard_at) = (CopyPollBody { id, cancel: false }, StepLine::default(), Instant::now());
+    let mut poll = CopyPollBody { id, cancel: false, from_replica: body.from_replica.clone() };
+    let (mut line, mut heard_at) = (StepLine::default(), Instant::now());
     let mut warned = 0;
     let restored = loop {
         tokio::select! {

@@ -210,6 +210,7 @@ const REPLAY_LAG_DISPLAY_THRESHOLD: u64 = 1 << 20;
 fn node_table(status: &Status) -> String {
     let row = |node: &NodeStatus| {
         let lag = match (node.is_reachable, node.lag_bytes, node.heard_ms_ago) {
+            (true, ..) if let Some(delay) = &node.delay => format!("as of {}", delay.describe_data_time()),
             (true, Some(bytes), _) => {
                 match node.replay_lag_bytes.filter(|late| *late >= bytes + REPLAY_LAG_DISPLAY_THRESHOLD) {
                     Some(late) if bytes == 0 => format!("{} to replay", ByteSize(late)),
@@ -460,6 +461,7 @@ pub(crate) mod tests {
             held_back_on: None,
             zone: None,
             streams_from: None,
+            delay: None,
         };
         let mut status = Status::starting("n1");
         status.cluster.id = "c0ffee".to_owned();

@@ -80,6 +80,7 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::NodesRebuild { name, from: None } => {
             call(Method::POST, &format!("/v1/nodes/{}/rebuild", percent::encode(name)), None)
         }
+        NodeRequest::Replay(body) => call(Method::POST, "/v1/replay", Some(json!(body))),
         NodeRequest::NodesReplace { name } => {
             call(Method::POST, &format!("/v1/nodes/{}/replace", percent::encode(name)), None)
         }
@@ -312,6 +313,7 @@ pub(crate) fn decode_response(request: &ApiRequest, body: &[u8]) -> serde_json::
         | NodeRequest::ModeSet { .. }
         | NodeRequest::NodesRemove { .. }
         | NodeRequest::NodesRebuild { .. }
+        | NodeRequest::Replay(_)
         | NodeRequest::NodesReplace { .. }
         | NodeRequest::NodesCancel { .. }
         | NodeRequest::SecretRotate { .. }

@@ -10,6 +10,7 @@ use hasup_api::bodies::{NodeBody, RebuildBody, ShutdownBody, TerminatedBody};
 use hasup_api::error::ApiError;
 use hasup_api::members::UnreachableMembers;
 use hasup_api::query::QueryParams;
+use hasup_api::replica::ReplayBody;
 use hasup_api::request::{DEFAULT_TERMINATED_THRESHOLD, NodeRequest};
 use hasup_api::response::ActionResponse;
 use utoipa::OpenApi;
@@ -29,6 +30,18 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(remove_terminated_nodes));
     table.add(routes!(leave));
     table.add(routes!(shut_down));
+    table.add(routes!(order_replay));
+}
+
+/// Holds a delayed replica, advances it to a time, or resumes its replay.
+#[utoipa::path(
+    post,
+    path = "/v1/replay",
+    request_body = inline(ReplayBody),
+    responses((status = OK, body = ActionResponse))
+)]
+async fn order_replay(node: NodeClient, JsonBody(body): JsonBody<ReplayBody>) -> Response {
+    node.respond(NodeRequest::Replay(body)).await
 }
 
 /// Changes a node's priority, `nofailover` mark or zone, or turns it into a replica and back.

@@ -54,6 +54,10 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::ModeSet { mode: NodeMode::HotStandby },
         NodeRequest::NodesRemove { name: text("n/2 ä") },
         NodeRequest::NodesRebuild { name: text("n/2 ä"), from: None },
+        NodeRequest::Replay(hasup_api::replica::ReplayBody {
+            node: text("n4"),
+            order: hasup_api::replica::ReplayOrder::AdvanceTo(5),
+        }),
         NodeRequest::NodesRebuild { name: text("n2"), from: Some(text("n3")) },
         NodeRequest::PageCheckStart { node: None },
         NodeRequest::PageCheckStatus { node: Some(text("n/2 ä")) },
@@ -107,6 +111,7 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Backup(BackupRequest::Verify),
         NodeRequest::Backup(BackupRequest::CopyPlan(CopyPlanBody { at_ms: 1, choice: RestoreChoice::default() })),
         NodeRequest::Backup(BackupRequest::CopyStart(Box::new(CopyStartBody {
+            from_replica: None,
             at_ms: 0,
             choice: RestoreChoice { point: Some(WalPoint::RestorePoint(text("before"))), ..RestoreChoice::default() },
             database: text("shop"),
@@ -115,7 +120,11 @@ fn node_requests() -> Vec<NodeRequest> {
             trusted_roles: vec![text("app")],
             skip_failed: true,
         }))),
-        NodeRequest::Backup(BackupRequest::CopyPoll(CopyPollBody { id: text("17"), cancel: true })),
+        NodeRequest::Backup(BackupRequest::CopyPoll(CopyPollBody {
+            id: text("17"),
+            cancel: true,
+            from_replica: Some(text("n4")),
+        })),
         NodeRequest::Backup(BackupRequest::Enable(Box::new(BackupEnableBody {
             retention_days: Some(3),
             ..Default::default()

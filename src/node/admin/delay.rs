@@ -1,0 +1,117 @@
+//! `hasup nodes hold`, `advance` and `resume`: the operator's orders to a delayed replica.
+
+use std::time::Duration;
+
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::replica::ReplayOrder;
+use hasup_api::response::ActionResponse;
+use hasup_backup::catalog::format_utc;
+use hasup_base::sys::clock::wall_now;
+use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
+use tokio::time::{Instant, sleep};
+
+use super::database_view::ask_peer_within;
+use crate::cluster::Cluster;
+use crate::cluster::errors::{ApiResult, format_error_chain, refusal_error};
+use crate::cluster::notice::PeerNotice;
+use crate::cluster::replicas::find_delayed_replica;
+use crate::database::LocalDatabase;
+use crate::database::delay::is_held_at;
+
+/// The time for which an order waits for its effect. It stays in force after that.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
+const TRANSIT_TIME: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Gives `order` to the delayed replica `name`.
+pub(super) async fn give_order(
+    cluster: &Cluster,
+    database: &LocalDatabase,
+    name: &str,
+    order: ReplayOrder,
+) -> ApiResult {
+    let node = find_delayed_replica(&cluster.store.state(), name)?;
+    let (changed, message) = if node == cluster.local_node.me {
+        follow_order(cluster, database, order).await?
+    } else {
+        ask_peer_within(cluster, node, &PeerNotice::Replay(order), EFFECT_TIMEOUT + TRANSIT_TIME).await?
+    };
+    Ok(ActionResponse::outcome(changed, message))
+}
+
+/// Carries out `order` on this node. Returns whether that has changed anything, and the message for the operator.
+pub(super) async fn follow_order(
+    cluster: &Cluster,
+    database: &LocalDatabase,
+    order: ReplayOrder,
+) -> Result<(bool, String), ApiError> {
+    let (name, delay) = (cluster.local_node.name.as_str(), &database.delay);
+    let before = delay.order(cluster).ok_or_else(|| {
+        refusal_error(format!("{name} has no complete copy of the database yet. Nothing was changed"))
+    })?;
+    let is_held = delay.observe().await.is_some_and(|point| is_held_at(before, &point));
+    let order = if order == ReplayOrder::Hold && is_held { before } else { order };
+
+    if order != before {
+        require_possible(cluster, delay.time_ms(), before, order)?;
+        delay.set_order(cluster, order).map_err(|error| {
+            let why = format_error_chain(&error);
+            ApiError::new(ErrorCode::Unknown, format!("{name} may not follow this order: {why}. Run the command again"))
+        })?;
+        tracing::info!(?order, "an operator has changed the replay of this delayed replica");
+    }
+
+    let deadline = Instant::now() + EFFECT_TIMEOUT;
+    loop {
+        let point = delay.observe().await;
+        match &point {
+            Some(point) if order == ReplayOrder::Resume && point.has_target(None) => {
+                return Ok((order != before, format!("{name} replays commits after its delay")));
+            }
+            Some(point) if is_held_at(order, point) => return Ok((order != before, describe_hold(name, order, point))),
+            _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            _ => {
+                let state = if point.is_some() { "is still replaying" } else { "has no running PostgreSQL" };
+                let text = format!("{name} keeps the order, but {state}. Run the command again to wait for it");
+                return Err(ApiError::new(ErrorCode::Unknown, text));
+            }
+        }
+    }
+}
+
+/// Refuses a change from the order `before` to `order` on a replica whose data are as of `data_time_ms`.
+fn require_possible(
+    cluster: &Cluster,
+    data_time_ms: Option<u64>,
+    before: ReplayOrder,
+    order: ReplayOrder,
+) -> Result<(), ApiError> {
+    let name = &cluster.local_node.name;
+    let needs_restart = [before, order].iter().any(|order| matches!(order, ReplayOrder::AdvanceTo(_)));
+    let why = match (order, data_time_ms) {
+        (ReplayOrder::AdvanceTo(until_ms), Some(data_ms)) if until_ms < data_ms => format!(
+            "{name} already has the commits up to {}, and cannot go back. Nothing was changed. `hasup restore --at` \
+             reaches earlier times from the backups",
+            format_utc(data_ms)
+        ),
+        (ReplayOrder::AdvanceTo(until_ms), _) if Duration::from_millis(until_ms) > wall_now() + TRANSIT_TIME => {
+            format!("That time is in the future on {name}. Nothing was changed")
+        }
+        _ if needs_restart && cluster.store.state().goals.pause.is_some() => format!(
+            "This restarts PostgreSQL on {name}, which stays stopped while the cluster is paused. Nothing was changed. \
+             Run `hasup resume` first"
+        ),
+        _ => return Ok(()),
+    };
+    Err(refusal_error(why))
+}
+
+fn describe_hold(name: &str, order: ReplayOrder, point: &ReplayPoint) -> String {
+    let lacks_wal = order != ReplayOrder::Hold && point.wait == Some(ReplayRest::Wal);
+    let end = if lacks_wal { ", and has no later WAL yet" } else { "" };
+    format!(
+        "{name} is held with the data of {}{end}.\nTake a table with `hasup restore --from-replica {name} --database NAME \
+         --table NAME`, and end the hold with `hasup nodes resume {name}`",
+        format_utc(point.time_ms)
+    )
+}

@@ -1,0 +1,225 @@
+//! The replay of a delayed replica (L37): its delay, a hold, and an advance to a time.
+//!
+//! A hold is the greatest delay. That needs no restart, keeps the WAL receiver running, and outlasts a crash. An advance
+//! needs a recovery target to be exact, and so a restart.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_api::replica::ReplayOrder;
+use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::sys::optional;
+use hasup_ha::persistent_state::DataState;
+use hasup_ha::record::DataMember;
+use hasup_ha::replica::{DelayReport, DelayState};
+use hasup_postgres::guard::StopMode;
+use hasup_postgres::replay_delay::{self, MAX_APPLY_DELAY, ReplayPoint, ReplayRest};
+use hasup_postgres::{PgError, Postgres};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use super::guard_link::GuardLink;
+use super::replay_blockers::{STANDBY_STOP_TIMEOUT, stop_postgres};
+use super::{LocalDatabase, SHORT_QUERY_TIMEOUT};
+use crate::cluster::Cluster;
+use crate::cluster::errors::format_error_chain;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The contents of `replay-order.json`. A new copy of the database is not delayed until this file names it, as it must
+/// first become consistent and stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct SavedOrder {
+    data: DataMember,
+    order: ReplayOrder,
+}
+
+/// The latest observation of replay.
+#[derive(Debug, Clone, Default)]
+struct Observed {
+    /// `None` while PostgreSQL does not respond.
+    point: Option<ReplayPoint>,
+    /// The time of the data, which is kept while PostgreSQL does not respond.
+    time_ms: Option<u64>,
+    has_advanced: bool,
+}
+
+/// Applies the delay and the operator's orders. It is idle on a node that is no delayed replica.
+pub(crate) struct DelayedReplay {
+    postgres: Arc<Postgres>,
+    /// The saved order, or `Err` if its file is unreadable. The lock also orders the changes of the settings.
+    saved: Mutex<Result<Option<SavedOrder>, ()>>,
+    observed: Mutex<Observed>,
+    order_changed: Notify,
+}
+
+impl DelayedReplay {
+    pub(super) fn load(postgres: Arc<Postgres>) -> Self {
+        let saved = optional::read_json(order_file(&postgres)).map_err(|error| {
+            tracing::warn!(%error, "could not read whether this delayed replica is held, so it is held");
+        });
+        Self { postgres, saved: Mutex::new(saved), observed: Mutex::default(), order_changed: Notify::new() }
+    }
+
+    /// Returns the order that applies to this node's database, or `None` if its replay is not delayed.
+    pub(crate) fn order(&self, cluster: &Cluster) -> Option<ReplayOrder> {
+        order_of(*self.saved.lock(), cluster)
+    }
+
+    /// Saves `order`, and changes the delay. [`Self::run`] restarts PostgreSQL if the order needs that.
+    pub(crate) fn set_order(&self, cluster: &Cluster, order: ReplayOrder) -> Result<(), PgError> {
+        let mut saved = self.saved.lock();
+        let new = SavedOrder { data: own_data(cluster), order };
+        self.postgres.layout().write_json(&order_file(&self.postgres), &new)?;
+        *saved = Ok(Some(new));
+        self.order_changed.notify_one();
+        replay_delay::set_delay(&self.postgres, delay_for(Some(order), cluster))
+    }
+
+    /// Writes the delay that the order calls for, and returns the further arguments for a start of PostgreSQL.
+    pub(crate) fn apply(&self, cluster: &Cluster) -> Result<Vec<String>, PgError> {
+        let saved = self.saved.lock();
+        let order = order_of(*saved, cluster);
+        if *saved != Ok(None) {
+            replay_delay::set_delay(&self.postgres, delay_for(order, cluster))?;
+        }
+        Ok(target_of(order).map(replay_delay::target_args).unwrap_or_default())
+    }
+
+    /// Returns the time of the last replayed commit that this daemon has seen.
+    pub(crate) fn time_ms(&self) -> Option<u64> {
+        self.observed.lock().time_ms
+    }
+
+    /// Observes replay now. Returns `None` if PostgreSQL does not respond as a standby.
+    pub(crate) async fn observe(&self) -> Option<ReplayPoint> {
+        let point = ReplayPoint::query(&self.postgres, SHORT_QUERY_TIMEOUT).await.unwrap_or_else(|error| {
+            tracing::debug!(error = %format_error_chain(&error), "could not observe the delayed replay");
+            None
+        });
+        let mut observed = self.observed.lock();
+        observed.has_advanced = point.as_ref().zip(observed.point.as_ref()).is_some_and(|(new, old)| new.lsn > old.lsn);
+        observed.time_ms = point.as_ref().map(|point| point.time_ms).or(observed.time_ms);
+        observed.point.clone_from(&point);
+        point
+    }
+
+    /// Returns what a delayed replica tells the other nodes.
+    pub(crate) fn report(&self, cluster: &Cluster, stays_behind: bool) -> DelayReport {
+        let order = self.order(cluster);
+        let observed = self.observed.lock();
+        let wait = observed.point.as_ref().and_then(|point| point.wait);
+        let is_held = order.zip(observed.point.as_ref()).is_some_and(|(order, point)| is_held_at(order, point));
+        DelayReport {
+            seconds: delay_for(Some(ReplayOrder::Resume), cluster).as_secs(),
+            state: match order {
+                None | Some(ReplayOrder::Resume) => DelayState::Delaying,
+                Some(ReplayOrder::AdvanceTo(_)) if !is_held => DelayState::Advancing,
+                Some(ReplayOrder::AdvanceTo(_) | ReplayOrder::Hold) => DelayState::Held,
+            },
+            data_time_ms: observed.time_ms,
+            has_wal_to_replay: observed.has_advanced || matches!(wait, Some(ReplayRest::Delay | ReplayRest::Pause)),
+            stays_behind,
+        }
+    }
+
+    /// Starts to delay a new copy, and keeps PostgreSQL in line with the order. Runs until the node stops.
+    pub(crate) async fn run(cluster: Arc<Cluster>, database: Arc<LocalDatabase>, guard: GuardLink) {
+        let this = &database.delay;
+        if !cluster.local_node.is_delayed() {
+            // A recovery may have made a delayed replica a data node.
+            if let Err(error) = this.apply(&cluster) {
+                tracing::warn!(error = %format_error_chain(&error), "could not end the delay of this former replica");
+            }
+            return;
+        }
+
+        if cluster.local_node.delay.is_none() {
+            tracing::warn!("this delayed replica has no setting `delay`, so it uses the greatest one");
+        }
+        loop {
+            if let Some(point) = this.observe().await
+                && let Err(error) = this.enforce(&point, &cluster, &database, &guard).await
+            {
+                tracing::warn!(error = %format_error_chain(&error), "could not apply the replica's delay, retrying");
+            }
+            tokio::select! {
+                () = this.order_changed.notified() => {}
+                () = sleep_at_least(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn enforce(
+        &self,
+        point: &ReplayPoint,
+        cluster: &Cluster,
+        database: &LocalDatabase,
+        guard: &GuardLink,
+    ) -> Result<(), PgError> {
+        let order = self.order(cluster);
+        if !point.has_target(target_of(order)) {
+            // During a cluster pause, PostgreSQL would stay stopped.
+            if cluster.store.state().goals.pause.is_none() {
+                stop_postgres(database, guard, StopMode::Fast { limit: STANDBY_STOP_TIMEOUT }).await;
+            }
+        } else if order.is_none() && is_new_copy_streaming(cluster) {
+            self.set_order(cluster, ReplayOrder::Resume)?;
+        } else if target_of(order).is_none() && point.delay() != delay_for(order, cluster) {
+            self.apply(cluster)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether replay stands still at `point` because of `order`.
+pub(crate) fn is_held_at(order: ReplayOrder, point: &ReplayPoint) -> bool {
+    let is_in_effect = match order {
+        ReplayOrder::Resume => false,
+        ReplayOrder::Hold => point.has_target(None) && point.delay() == MAX_APPLY_DELAY,
+        ReplayOrder::AdvanceTo(until_ms) => point.has_target(Some(until_ms)),
+    };
+    is_in_effect && point.wait.is_some()
+}
+
+/// Returns whether this delayed replica has a complete database, which streams from the source that it will keep.
+fn is_new_copy_streaming(cluster: &Cluster) -> bool {
+    let plan = cluster.role.plan.borrow();
+    let report = &plan.lease_intent.report;
+    let is_streaming = report.replica.is_some_and(|replica| replica.source.is_some());
+    cluster.local_node.is_delayed() && report.has_usable_data() && is_streaming && plan.steps.is_empty()
+}
+
+fn order_file(postgres: &Postgres) -> PathBuf {
+    postgres.layout().config_dir().join("replay-order.json")
+}
+
+fn own_data(cluster: &Cluster) -> DataMember {
+    DataMember { node: cluster.local_node.me, incarnation: cluster.persistent_state.get().incarnation }
+}
+
+fn order_of(saved: Result<Option<SavedOrder>, ()>, cluster: &Cluster) -> Option<ReplayOrder> {
+    let order = match saved {
+        Ok(saved) => saved.filter(|saved| saved.data == own_data(cluster))?.order,
+        Err(()) => ReplayOrder::Hold,
+    };
+    (cluster.local_node.is_delayed() && cluster.persistent_state.get().data == DataState::Intact).then_some(order)
+}
+
+/// Returns the delay for the configuration files. The arguments of an advance override it.
+fn delay_for(order: Option<ReplayOrder>, cluster: &Cluster) -> Duration {
+    match order {
+        None => Duration::ZERO,
+        Some(ReplayOrder::Resume) => cluster.local_node.delay.unwrap_or(MAX_APPLY_DELAY),
+        Some(ReplayOrder::Hold | ReplayOrder::AdvanceTo(_)) => MAX_APPLY_DELAY,
+    }
+}
+
+fn target_of(order: Option<ReplayOrder>) -> Option<u64> {
+    match order? {
+        ReplayOrder::AdvanceTo(until_ms) => Some(until_ms),
+        ReplayOrder::Hold | ReplayOrder::Resume => None,
+    }
+}
