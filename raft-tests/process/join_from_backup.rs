@@ -50,6 +50,7 @@ fn large_database_is_joined_from_the_backups_or_else_from_the_active_node() {
     assert!(files.unwrap().success());
     join(&mut three, &one);
     assert_eq!(base_backups_sent_by(&one), 1, "{}", three.log());
+    assert!(one.hasup(&["history"]).out.contains("could not be used instead"));
     wait_for_check(&one, "three voters", |check| !check.out.contains("cannot vote"));
     one.json(&["switchover", &two.name]);
     two.sql("insert into bulk values ('after the switchover')");

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::process::Command;
-use std::thread::sleep;
+use std::thread::{scope, sleep};
 use std::time::{Duration, Instant, SystemTime};
 
 use hasup_chaos::process::send_signal;
@@ -52,7 +52,7 @@ fn status_of<'a>(status: &'a Value, node: &TestNode) -> &'a Value {
 /// Waits until `node` responds to `query` with `expected`. Its PostgreSQL may be stopped or replaced meanwhile.
 #[track_caller]
 fn wait_for_result(node: &TestNode, query: &str, expected: &str) {
-    let check = format!("select 1 / (({query})::text = '{expected}')::int");
+    let check = format!("select 1 / (({query})::text is not distinct from '{expected}')::int");
     wait_until(TIMEOUT, || require!(node.can_run(&check), "`{query}` is not {expected} on {}", node.name));
 }
 
@@ -257,7 +257,8 @@ fn replica_gets_reads_keeps_no_wal_back_and_is_reported_while_it_does_not_stream
         wait_for_check(&nodes[0], "the idle replica", |check| check.out.contains("n4 (replica) does not stream"));
     assert_eq!(
         (check.code, replica.sql("select count(*) from pg_stat_wal_receiver where status = 'streaming'")),
-        (Some(1), "0".into())
+        (Some(1), "0".into()),
+        "{check:?}"
     );
     send_signal([startup], Signal::SIGCONT);
     assert_replicates(&nodes[0], &replica, 3);
@@ -334,9 +335,9 @@ fn wait_until_received(active: &TestNode, replica: &TestNode) {
     wait_for_result(replica, &format!("select pg_last_wal_receive_lsn() >= '{end}'"), "true");
 }
 
-fn restore_orders(node: &TestNode, replica: &TestNode, name: &str) -> CommandOutput {
+fn restore_orders(node: &TestNode, replica: &TestNode, name: &str, more: &[&str]) -> CommandOutput {
     let flags = ["--from-replica", &replica.name, "--database", "postgres", "--table", "orders", "--as", name];
-    node.hasup(&[&["restore", "--json"], &flags[..]].concat())
+    node.hasup(&[&["restore", "--json"], &flags[..], more].concat())
 }
 
 #[test]
@@ -355,15 +356,63 @@ fn dropped_table_comes_back_from_a_delayed_replica() {
     assert_eq!(replica.sql("select count(*) from orders"), "1");
     assert!(!one.json(&["dsn", "--read-only"])["uri"].as_str().unwrap().contains(','), "one host only");
 
-    restore_orders(&one, &replica, "back").assert_fails(3, &["is not held"]);
+    restore_orders(&one, &replica, "back", &[]).assert_fails(3, &["is not held"]);
     one.hasup(&["nodes", "hold", &one.name]).assert_fails(3, &["is no delayed replica"]);
-    one.hasup(&["nodes", "advance", &replica.name, "--to", "1 day ago"]).assert_fails(3, &["cannot go back"]);
-    assert_eq!(one.json(&["nodes", "advance", &replica.name, "--to", &before_mistake])["changed"], true);
+    assert_eq!(one.json(&["nodes", "hold", &replica.name])["changed"], true);
     assert_eq!(one.json(&["nodes", "hold", &replica.name])["changed"], false);
     wait_for_check(&one, "the hold", |check| check.out.contains("n2 is held with the data of"));
-
-    assert_eq!(restore_orders(&one, &replica, "back").json()["rows"], 2);
+    restore_orders(&one, &replica, "back", &["--at", "1 day ago"]).assert_fails(3, &["already has the commits"]);
+    restore_orders(&one, &replica, "back", &["--at", &before_mistake]).json();
     assert_eq!(one.sql("select array_agg(id order by id) from back"), "{1,2}");
+    assert_eq!(replica.sql("select count(*) from orders"), "1");
+
+    // The replica itself then holds the lock of the `DROP TABLE`, unless the primary has committed in between.
+    one.hasup(&["nodes", "advance", &replica.name, "--to", "1 day ago"]).assert_fails(3, &["cannot go back"]);
+    one.json(&["nodes", "advance", &replica.name, "--to", &before_mistake]);
+    assert_eq!(restore_orders(&one, &replica, "advanced", &[]).json()["rows"], 2);
+}
+
+#[test]
+#[ignore = "full"]
+fn delayed_replica_is_not_promoted_by_an_advance_and_keeps_a_dropped_database() {
+    let _slot = acquire_test_slot();
+    let [mut one, mut replica] = [1, 2].map(TestNode::new);
+    one.start(&[]);
+    one.sql("create table orders (id int)");
+    one.sql("create database shop");
+    one.sql_in("shop", "create table items as select 1");
+    join_delayed(&mut replica, &one, 3600);
+
+    // A standby that starts from a checkpoint within this transaction accepts no connections until its end.
+    let savepoints = "do $$ begin for n in 1..100 loop begin insert into orders values (n); \
+                      exception when others then null; end; end loop; perform pg_sleep(8); end $$";
+    let during = scope(|threads| {
+        threads.spawn(|| one.sql(savepoints));
+        wait_for_result(&one, "select count(*) from pg_stat_activity where wait_event = 'PgSleep'", "1");
+        one.sql("checkpoint; create table marker (); checkpoint");
+        format_time(now_ms())
+    });
+    let before_drop = format_time(now_ms());
+    sleep(Duration::from_millis(10));
+    one.sql("drop database shop");
+    wait_until_received(&one, &replica);
+
+    one.json(&["nodes", "hold", &replica.name]);
+    one.json(&["restore", "--from-replica", &replica.name, "--at", &before_drop, "--database", "shop", "--as", "back"]);
+    assert_eq!(one.sql_in("back", "select count(*) from items"), "1");
+
+    one.hasup(&["nodes", "advance", &replica.name, "--to", &during]).assert_fails(4, &["does not accept connections"]);
+    one.json(&["nodes", "advance", &replica.name, "--to", "now"]);
+    assert_eq!(replica.sql("select pg_is_in_recovery(), count(*) from orders"), "t|100");
+    assert!(!replica.log().contains("promoted"), "{}", replica.log());
+
+    // Any other replica would be rewound after this.
+    replica.can_run("select pg_promote(false)");
+    wait_for_check(&one, "the divergence", |check| check.out.contains("n2 can no longer follow the cluster"));
+    one.sql("create table later ()");
+    sleep(Duration::from_secs(5));
+    wait_for_result(&replica, "select pg_is_in_recovery() and to_regclass('later') is null", "true");
+    assert!(!one.hasup(&["history"]).out.contains("rewound"));
 }
 
 #[test]
@@ -445,7 +494,7 @@ fn delayed_replica_stays_behind_in_an_in_place_restore_and_a_major_upgrade_until
         replica.stop();
         replica.run();
         active().json(&["nodes", "advance", &replica.name, "--to", "now"]);
-        restore_orders(active(), replica, table).json();
+        restore_orders(active(), replica, table, &[]).json();
         assert_eq!(active().sql(&format!("select array_agg(id order by id) from {table}")), rows);
 
         active().json(&["nodes", "rebuild", &replica.name]);
@@ -467,7 +516,10 @@ fn delayed_replica_stays_behind_in_an_in_place_restore_and_a_major_upgrade_until
     active().json(&["backup", "disable"]);
     active().sql("insert into orders values (3)");
     wait_until_received(active(), &replica);
-    versions.upgrade(active(), &["--no-way-back"]);
+    active().json(&["postgres", "restart", "--all"]);
+    active().json(&["nodes", "advance", &replica.name, "--to", "now"]);
+    let upgraded = versions.upgrade(active(), &["--no-way-back"]);
+    assert!(upgraded["warnings"].to_string().contains("The delayed replica n4 stays behind"), "{upgraded}");
     assert_left_behind(&mut replica, "before_upgrade", "{1,3}");
     assert_eq!(replica.sql("select current_setting('server_version_num')::int / 10000"), "19");
 }

@@ -81,6 +81,7 @@ fn loss_and_return_of_a_replica_change_nothing_in_the_assignment() {
 }
 
 /// Runs the general random schedules with two replicas, one of which prefers the first active node as its source.
+/// With odd seeds, the other is a delayed one.
 fn run_random_schedules(seeds: std::ops::Range<u64>) {
     for seed in seeds {
         let mut schedule = random_schedule(seed);
@@ -89,6 +90,10 @@ fn run_random_schedules(seeds: std::ops::Range<u64>) {
             let target = add_replica(&mut schedule, rng.millis(500, 6_000));
             let power_loss = Fault::Power { target, lasts: rng.millis(100, 4_000) };
             schedule.faults.push((rng.millis(7_000, 25_000), power_loss));
+        }
+        if seed % 2 == 1 {
+            let first = schedule.kinds.len() - 2;
+            schedule.kinds[first] = MemberKind::DelayedReplica;
         }
         let near = [1, schedule.kinds.len() as u64].map(|node| (NodeId(node), "a".parse().unwrap()));
         schedule.zones = Zones { members: near.into(), ..Zones::default() };

@@ -131,7 +131,7 @@ pub fn observe(world: &mut World, node: usize, token: u64) {
     let mut view = Box::new(NodeView { minority: alone, ..node_view(world, node) });
     super::data_switch::restrict_view(world, node, &mut view);
     if let Some(daemon) = &mut world.nodes[node].daemon {
-        view.replica_source = daemon.source_chooser.choose(&view, &world.zones);
+        view.replica_source = daemon.source_chooser.choose(&view, &world.zones, false);
     }
     let epoch = world.nodes[node].daemon_epoch;
     let delay = if world.rng.chance(20) { world.rng.millis(5, 150) } else { world.rng.micros(200, 2_500) };

@@ -1,7 +1,8 @@
 //! The simulated replication connections between PostgreSQL servers: admission, the flow of WAL, and how each end
 //! notices that the other is gone.
 
-use hasup_ha::record::{DataMember, MemberKind};
+use hasup_ha::capabilities::Capabilities;
+use hasup_ha::record::DataMember;
 
 use super::control;
 use super::postgres;
@@ -43,7 +44,7 @@ pub fn connect(world: &mut World, node: usize) {
     let sender = &world.nodes[primary].pg;
     let has_slot = |stream: &ReplicationStream| stream.primary == primary && stream.standby == node && stream.sender;
     // A replica's connection is like that of a fetch: it may go to a standby, and no commit waits for it.
-    let is_replica = world.nodes[node].kind == MemberKind::Replica;
+    let is_replica = Capabilities::unmarked(world.nodes[node].kind).is_replica();
     let is_fetch = pg.is_fetching || is_replica;
     let is_busy = !is_replica && world.streams_through_slots() && world.streams.iter().any(has_slot);
     let is_let_in = is_reachable

@@ -84,7 +84,8 @@ pub fn check_assignment(world: &mut World, old: &ClusterState, new: &ClusterStat
 /// not stream under that generation.
 pub fn check_fetch(world: &mut World, stream: usize) {
     let stream = &world.streams[stream];
-    if !stream.is_fetch || world.nodes[stream.standby].kind == hasup_ha::record::MemberKind::Replica {
+    if !stream.is_fetch || hasup_ha::capabilities::Capabilities::unmarked(world.nodes[stream.standby].kind).is_replica()
+    {
         return;
     }
     let generation = stream.generation;

@@ -64,7 +64,8 @@ fn convergence_problem(world: &World) -> Option<String> {
                 host.disk.durable.barred, record.generation
             ));
         }
-        if info.kind == MemberKind::Witness {
+        // A delayed replica may stay behind.
+        if matches!(info.kind, MemberKind::Witness | MemberKind::DelayedReplica) {
             continue;
         }
         if host.disk.durable.data != DataState::Intact {
@@ -107,7 +108,13 @@ fn convergence_problem(world: &World) -> Option<String> {
 }
 
 fn expected_voters(world: &World) -> usize {
-    let members = world.raft.newest().members.values().filter(|info| info.kind != MemberKind::Replica).count();
+    let members = world
+        .raft
+        .newest()
+        .members
+        .values()
+        .filter(|info| hasup_ha::capabilities::Capabilities::unmarked(info.kind).votes)
+        .count();
     if world.allows_even_voters {
         return members;
     }

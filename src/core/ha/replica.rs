@@ -84,15 +84,12 @@ impl SourceChooser {
     /// spares the primary. The replica keeps its source unless there is a better one.
     ///
     /// A delayed replica is never rewound, so any standby is better than the primary, whose WAL a failover may discard.
-    pub fn choose(&mut self, view: &NodeView, zones: &Zones) -> Option<NodeId> {
+    /// While it `is_replaying` its own WAL without a stream, it asks its source for nothing.
+    pub fn choose(&mut self, view: &NodeView, zones: &Zones, is_replaying: bool) -> Option<NodeId> {
         let assignment = &view.record.as_ref().filter(|_| view.is_replica())?.assignment;
         let followed = view.postgres.follows.filter(|it| it.generation >= assignment.promoted).map(|it| it.node);
         let is_delayed = view.keeps_delayed_data();
-        // Replay alone may keep a delayed replica from streaming.
-        let is_judged = !is_delayed
-            || view.postgres.is_streaming
-            || view.postgres.replayed == view.postgres.position.map(|it| it.lsn);
-        self.watch_progress(view, followed.filter(|node| *node != assignment.node && is_judged));
+        self.watch_progress(view, followed.filter(|node| *node != assignment.node && !is_replaying));
 
         // A new copy needs WAL that only the active node is sure to have.
         if view.persistent.data != DataState::Intact {

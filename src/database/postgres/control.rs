@@ -21,8 +21,8 @@ use super::config::adopted_tls::AdoptedTls;
 use super::config::operator_tls;
 use super::config::required_settings::SettingsCheckCache;
 use super::config::settings::{
-    self, DynamicSettings, SslPaths, StaticSettings, SyncStandbyNamesSetting, UpstreamConfig, conninfo_generation,
-    parse_dynamic, render_config, render_dynamic,
+    self, DynamicSettings, FETCH_ROLE, SslPaths, StaticSettings, SyncStandbyNamesSetting, UpstreamConfig,
+    conninfo_generation, parse_dynamic, render_config, render_dynamic,
 };
 use super::controldata::{ControlData, shutdown_checkpoint};
 use super::layout::{PostgresLayout, exists, list_dir, read_optional, remove_dir, remove_file};
@@ -640,7 +640,8 @@ impl Postgres {
         session.query("run a checkpoint", "checkpoint", left()).await?;
         let end = session.value("report the end of its WAL", "select pg_current_wal_insert_lsn()", left()).await?;
         let replayed = format!(
-            "select coalesce(min(replay_lsn) >= '{end}', true) from pg_stat_replication where state = 'streaming'"
+            "select coalesce(min(replay_lsn) >= '{end}', true) from pg_stat_replication \
+             where state = 'streaming' and usename <> '{FETCH_ROLE}'"
         );
         let replayed_by = Instant::now() + STANDBY_REPLAY_TIMEOUT.min(left());
         while Instant::now() < replayed_by
@@ -801,7 +802,8 @@ select case
   else pg_logical_emit_message(false, 'hasup', repeat(' ', least(524288, free - 1048576)::int)) is not null
 end
 from (select size - pg_wal_lsn_diff(lsn, '0/0') % size as free,
-    (select coalesce(max(pg_wal_lsn_diff(lsn, flush_lsn)), 0) from pg_stat_replication where state = 'streaming') as behind
+    (select coalesce(max(pg_wal_lsn_diff(lsn, flush_lsn)), 0) from pg_stat_replication
+     where state = 'streaming' and usename <> 'hasup_fetch') as behind
   from (select pg_current_wal_insert_lsn() as lsn, pg_size_bytes(current_setting('wal_segment_size')) as size) as log) as segment";
 
 /// Timeout for one query during a promotion.

@@ -30,7 +30,7 @@ from pg_stat_activity where backend_type = 'startup'";
 pub enum ReplayRest {
     /// The next commit is younger than the delay.
     Delay,
-    /// Replay has reached its target, or was paused otherwise.
+    /// Replay was paused, by a client or for a setting that is too low.
     Pause,
     /// All WAL on the disk is replayed.
     Wal,
@@ -82,21 +82,29 @@ pub fn set_delay(postgres: &Postgres, delay: Duration) -> Result<(), PgError> {
     Ok(())
 }
 
-/// Returns the arguments with which a standby replays the commits up to `until_ms` without delay, and then pauses.
+/// Returns whether the server `log` of one run ends at the target of [`target_args`].
+pub fn has_reached_target(log: &str) -> bool {
+    log.contains("LOG:  shutdown at recovery target")
+}
+
+/// Returns the arguments with which a standby replays the commits up to `until_ms` without delay, and then exits.
+///
+/// It must not pause there instead: PostgreSQL ends the recovery in place of a pause if it accepts no connections, as
+/// during a transaction with many savepoints.
 pub fn target_args(until_ms: u64) -> Vec<String> {
     // An empty target cancels an earlier one of any kind, so those of the configuration file are overridden first.
     let unset = ["", "_lsn", "_name", "_xid"].map(|kind| format!("recovery_target{kind}="));
     let set = [
         format!("recovery_target_time={}", format_target(until_ms)),
         "recovery_target_inclusive=on".to_owned(),
-        "recovery_target_action=pause".to_owned(),
+        "recovery_target_action=shutdown".to_owned(),
         "recovery_min_apply_delay=0".to_owned(),
     ];
     unset.into_iter().chain(set).flat_map(|setting| ["-c".to_owned(), setting]).collect()
 }
 
 /// Formats the end of the millisecond `at_ms`, so that the time of a [`ReplayPoint`] includes its commit.
-fn format_target(at_ms: u64) -> String {
+pub fn format_target(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     at.unwrap_or(jiff::Timestamp::MAX).strftime("%Y-%m-%d %H:%M:%S.%3f999+00").to_string()
 }

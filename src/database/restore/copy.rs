@@ -15,8 +15,9 @@ use hasup_backup::engine::{Engine, EngineError, FetchedWal, RestoreOptions};
 use hasup_postgres::client::TextRows;
 use hasup_postgres::layout::disk_usage_bytes;
 use hasup_postgres::offline_recovery::{ArchiveFacts, OfflineRecovery, OtherHistory, RecoveryEnd, RecoveryProgress};
-use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
+use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest, format_target};
 use hasup_postgres::temporary_server::{Durability, TemporaryServer, node_libraries, run_on_new_thread};
+use hasup_postgres::wal::end::read_from_files;
 use hasup_postgres::wal::position::segment_name;
 use hasup_postgres::{ControlData, PgError, Postgres, PostgresLayout, PostgresPrograms};
 use tokio::process::Command;
@@ -141,7 +142,8 @@ impl RestoredCopy {
         Ok(end)
     }
 
-    /// Copies `standby`, which runs on this node and whose replay stands still at `point`. Leaves the copy shut down.
+    /// Copies `standby`, which runs on this node and whose replay stands still at `point`. With `until_ms`, the copy
+    /// replays the standby's WAL up to that time. Leaves the copy shut down, and returns the time of its data.
     ///
     /// The standby itself cannot be read instead: it usually waits before the commit of the very transaction that is to
     /// be undone, and so holds its locks.
@@ -149,8 +151,9 @@ impl RestoredCopy {
         &mut self,
         standby: &Postgres,
         point: &ReplayPoint,
+        until_ms: Option<u64>,
         progress: ProgressSink<'_>,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<u64, RestoreError> {
         let (layout, tablespaces_dir) = (self.server.layout.clone(), self.directory.path().join("tablespaces"));
         let mut command = self.server.command("pg_basebackup")?;
         command.env("PGHOST", standby.layout().socket_dir()).env("PGPORT", standby.settings().port.to_string());
@@ -166,16 +169,23 @@ impl RestoredCopy {
         layout.write_volatile(&layout.pgdata.join("postgresql.auto.conf"), b"")?;
         let wal_dir = standby.layout().wal_dir().display().to_string().replace('%', "%%").replace('\'', r"'\''");
         let mut settings = vec![("restore_command", format!("cp '{wal_dir}'/%f \"%p\" 2>/dev/null"))];
+        let mut wal_end = point.lsn;
         // A target is only reached if a record follows it.
         let has_target = point.wait != Some(ReplayRest::Wal);
-        if has_target {
+        if let Some(until_ms) = until_ms.filter(|_| has_target) {
+            let incomplete = || RestoreError::Refused("the WAL of the replica is incomplete".to_owned());
+            let end = read_from_files(standby).await?.ok_or_else(incomplete)?;
+            wal_end = end.lsn;
+            settings.push(("recovery_target_time", format_target(until_ms)));
+            settings.push(("recovery_target_timeline", end.timeline.0.to_string()));
+        } else if has_target {
             settings.push(("recovery_target_lsn", point.lsn.to_string()));
             settings.push(("recovery_target_inclusive", "off".to_owned()));
         }
         let recovery = OfflineRecovery {
             programs: self.server.programs.clone(),
             settings,
-            archive: ArchiveFacts { start: None, end: point.lsn, ordered: Vec::new(), other_histories: Vec::new() },
+            archive: ArchiveFacts { start: None, end: wal_end, ordered: Vec::new(), other_histories: Vec::new() },
             pgdata: layout.pgdata,
             scratch_dir: layout.data_dir,
             tablespaces_dir,
@@ -189,7 +199,7 @@ impl RestoredCopy {
             let why = "the replica has received more WAL while it was copied. Run the command again";
             return Err(RestoreError::Refused(why.to_owned()));
         }
-        Ok(())
+        Ok(until_ms.and(end.last_commit_ms).unwrap_or(point.time_ms))
     }
 
     /// Starts the read-only server, and waits until it accepts connections.

@@ -16,7 +16,6 @@ use crate::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::cluster::notice::PeerNotice;
 use crate::cluster::replicas::find_delayed_replica;
 use crate::database::LocalDatabase;
-use crate::database::delay::is_held_at;
 
 /// The time for which an order waits for its effect. It stays in force after that.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -49,7 +48,7 @@ pub(super) async fn follow_order(
     let before = delay.order(cluster).ok_or_else(|| {
         refusal_error(format!("{name} has no complete copy of the database yet. Nothing was changed"))
     })?;
-    let is_held = delay.observe().await.is_some_and(|point| is_held_at(before, &point));
+    let is_held = delay.observe().await.is_some_and(|point| delay.is_held_at(cluster, &point));
     let order = if order == ReplayOrder::Hold && is_held { before } else { order };
 
     if order != before {
@@ -64,15 +63,25 @@ pub(super) async fn follow_order(
     let deadline = Instant::now() + EFFECT_TIMEOUT;
     loop {
         let point = delay.observe().await;
+        let current = delay.order(cluster);
+        let is_completed_advance = matches!(order, ReplayOrder::AdvanceTo(_)) && current == Some(ReplayOrder::Hold);
         match &point {
+            _ if current != Some(order) && !is_completed_advance => {
+                return Err(ApiError::new(
+                    ErrorCode::Conflict,
+                    format!("Another order to {name} has replaced this one"),
+                ));
+            }
             Some(point) if order == ReplayOrder::Resume && point.has_target(None) => {
                 return Ok((order != before, format!("{name} replays commits after its delay")));
             }
-            Some(point) if is_held_at(order, point) => return Ok((order != before, describe_hold(name, order, point))),
+            Some(point) if delay.is_held_at(cluster, point) => {
+                return Ok((order != before, describe_hold(name, order, point)));
+            }
             _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             _ => {
-                let state = if point.is_some() { "is still replaying" } else { "has no running PostgreSQL" };
-                let text = format!("{name} keeps the order, but {state}. Run the command again to wait for it");
+                let state = if point.is_some() { "is still replaying" } else { "does not accept connections yet" };
+                let text = format!("{name} keeps the order, but {state}. `hasup status` shows when it is held");
                 return Err(ApiError::new(ErrorCode::Unknown, text));
             }
         }
@@ -108,7 +117,7 @@ fn require_possible(
 
 fn describe_hold(name: &str, order: ReplayOrder, point: &ReplayPoint) -> String {
     let lacks_wal = order != ReplayOrder::Hold && point.wait == Some(ReplayRest::Wal);
-    let end = if lacks_wal { ", and has no later WAL yet" } else { "" };
+    let end = if lacks_wal { ", and has no later WAL" } else { "" };
     format!(
         "{name} is held with the data of {}{end}.\nTake a table with `hasup restore --from-replica {name} --database NAME \
          --table NAME`, and end the hold with `hasup nodes resume {name}`",

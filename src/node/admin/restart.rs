@@ -314,7 +314,14 @@ impl RollingRestarter {
                 // The switchover may return on a heartbeat, before this replica has the new assignment.
                 self.cluster.store.read().await?;
             }
-            RestartAction::Perform(_) => self.restart_postgres_on_node(step.node, &name).await?,
+            RestartAction::Perform(_) => match self.restart_postgres_on_node(step.node, &name).await {
+                // The result does not list the replica, and its settings stay pending in the status.
+                Err(error) if is_replica(&state, step.node) => {
+                    tracing::warn!("{}", error.message);
+                    return Ok(false);
+                }
+                restarted => restarted?,
+            },
             RestartAction::AwaitStreaming => {}
             RestartAction::Fail => return Err(refusal_error("The active role has moved. Wait until all nodes stream")),
         }
@@ -448,7 +455,13 @@ impl RollingRestarter {
         guard.stop(StopMode::Fast { limit: STANDBY_STOP_TIMEOUT }).await.map_err(|error| format_error_chain(&error))?;
         self.database.invalidate_observations();
         let is_back = async {
-            while self.guard.postgres_process() == before || !self.database.last_observation().is_streaming() {
+            // No commit waits for a replica, and a delayed one streams only after its delay.
+            let works = || {
+                let observation = self.database.last_observation();
+                let responds = observation.live_facts().is_some() && observation.process != before;
+                observation.is_streaming() || (responds && self.cluster.local_node.is_replica())
+            };
+            while self.guard.postgres_process() == before || !works() {
                 sleep(POLL_INTERVAL).await;
             }
         };

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::status::NodeStatus;
 use hasup_api::status::Status;
 use hasup_api::updates::{DROP_IN, UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use hasup_base::gate::Gate;
@@ -26,6 +27,7 @@ use tokio::sync::watch;
 use self::obstacles::{cluster_obstacle, node_problem};
 use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::operations::{blocking_operation, describe_operation, start_operation};
+use crate::cluster::replicas::is_replica;
 use crate::cluster::zones::commits_depend_on;
 use crate::cluster::{Cluster, member_name};
 use crate::links::declared_health::SwitchoverRequirement;
@@ -289,12 +291,23 @@ impl UpdateCoordinator {
         });
         self.change(&record, event, |record| record.retain_members(is_member)).await?;
         self.change(&record, None, |record| record.note_boot(by)).await?;
+        // No other node has to wait for a replica to come back.
+        let is_lost_replica = |node| is_replica(&state, node) && self.cluster.current_heartbeat_report(node).is_none();
+        if status.active.as_ref() == Some(&status.me)
+            && let Some(lock) = record.lock.as_ref().filter(|it| is_lost_replica(it.node))
+        {
+            let fact = format!("the replica {} is unreachable", member_name(lock.node, &state));
+            let event = self.event(EventKind::MemberChanged, fact, "the update lock is released".to_owned());
+            self.change(&record, Some(event), |record| drop(record.lock.take_if(|it| it.node == lock.node))).await?;
+        }
 
         let Some(lock) = record.releasable_lock_of(by.node) else {
             return Ok(());
         };
         let readiness = self.cluster.readiness_of(by.node);
-        if status.node(&status.me).is_none_or(|own| node_problem(&status, own, &readiness).is_some()) {
+        let is_unwell =
+            |own: &NodeStatus| !own.capabilities().is_replica() && node_problem(&status, own, &readiness).is_some();
+        if status.node(&status.me).is_none_or(is_unwell) {
             return Ok(());
         }
         let now = boot_now();
@@ -348,6 +361,9 @@ fn other_pools_obstacle(state: &ReplicatedState, status: &Status, me: NodeId) ->
         Ok(reports) => reports?,
         Err(error) => return Some(Obstacle::problem(error.to_string())),
     };
-    let node = reports.node_problems.into_keys().find(|node| *node != me && state.members.contains_key(node))?;
+    let node = reports
+        .node_problems
+        .into_keys()
+        .find(|node| *node != me && state.members.contains_key(node) && !is_replica(state, *node))?;
     Some(Obstacle::problem(format!("the pool on {} has a problem", member_name(node, state))))
 }

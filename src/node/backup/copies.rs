@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::restore_copy::{CopyPlan, CopyPollBody, CopyStartBody, CopyState, RestoreStep, RestoredObject};
-use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint};
+use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint, format_utc};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::types::NodeId;
-use hasup_postgres::replay_delay::ReplayPoint;
+use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
 use hasup_restore::copy::RestoredCopy;
 use hasup_restore::fallback::CopyHost;
 use hasup_restore::load::{LoadRequest, Loaded};
@@ -25,7 +25,6 @@ use super::sql_sessions::ActiveNodeSql;
 use super::{BackupParts, now_ms};
 use crate::cluster::errors::refusal_error;
 use crate::cluster::replicas::find_delayed_replica;
-use crate::database::delay::is_held_at;
 
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of flushes for one plan. One is enough unless the active node's clock is behind.
@@ -261,10 +260,12 @@ async fn restore(
 
     let copy = if from_replica.is_some() {
         let (point, postgres) = (held_point(parts).await?, &parts.database.postgres);
-        request.at_ms = point.time_ms;
+        let until_ms = Some(at_ms).filter(|at_ms| *at_ms != 0);
+        require_reachable(parts, &point, until_ms)?;
+        request.at_ms = until_ms.unwrap_or(point.time_ms);
         check(&request).await?;
         let copy = copy.insert(RestoredCopy::prepare_for_standby(postgres.layout(), postgres.programs()).await?);
-        copy.copy_standby(postgres, &point, &progress).await?;
+        request.at_ms = copy.copy_standby(postgres, &point, until_ms, &progress).await?;
         copy
     } else {
         let plan = plan(parts, at_ms, &choice).await?;
@@ -288,13 +289,20 @@ async fn restore(
 async fn held_point(parts: &BackupParts) -> Result<ReplayPoint, ApiError> {
     let (name, delay) = (&parts.cluster.local_node.name, &parts.database.delay);
     let point = delay.observe().await;
-    let is_held = |point: &ReplayPoint| delay.order(&parts.cluster).is_some_and(|order| is_held_at(order, point));
-    point.filter(is_held).ok_or_else(|| {
-        refusal_error(format!(
-            "{name} is not held. Nothing was done. Run `hasup nodes hold {name}` or `hasup nodes advance {name} --to \
-             TIME` first"
-        ))
+    point.filter(|point| delay.is_held_at(&parts.cluster, point)).ok_or_else(|| {
+        refusal_error(format!("{name} is not held. Nothing was done. Run `hasup nodes hold {name}` first"))
     })
+}
+
+/// Refuses a time that a copy of this delayed replica, which is held at `point`, cannot reach.
+fn require_reachable(parts: &BackupParts, point: &ReplayPoint, until_ms: Option<u64>) -> Result<(), ApiError> {
+    let (name, time) = (&parts.cluster.local_node.name, format_utc(point.time_ms));
+    let why = match until_ms {
+        Some(until_ms) if until_ms < point.time_ms => format!("{name} already has the commits up to {time}"),
+        Some(_) if point.wait == Some(ReplayRest::Wal) => format!("{name} has no WAL after {time}"),
+        Some(_) | None => return Ok(()),
+    };
+    Err(refusal_error(format!("{why}. Nothing was done. Leave out --at to restore that state")))
 }
 
 /// Restores the backup of `plan` into `copy`, and returns that with the time of its data.

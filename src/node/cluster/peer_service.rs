@@ -261,8 +261,11 @@ impl PeerRequestHandler {
         let mut member = new_member(request, priority);
         if let Some(left) = exclusion::rejoin_candidates(&state).filter(|left| left.name == request.name).last() {
             (member.priority, member.nofailover) = (left.priority, left.nofailover);
-            // An operator may have turned the node into a replica, or into a data node, since its first join.
-            if left.capabilities().holds_database && Capabilities::unmarked(member.kind).holds_database {
+            // The settings of a data node that was turned into a replica do not say so, and commits must not wait for it.
+            if left.capabilities().is_replica()
+                && !left.capabilities().is_delayed()
+                && Capabilities::unmarked(member.kind).holds_data
+            {
                 member.kind = left.kind;
             }
         }

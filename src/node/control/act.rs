@@ -744,7 +744,8 @@ impl StepExecutor {
             self.spawn_postgres_job(PostgresJob::Starting, |executor, place| executor.wait_for_access_rules(place));
             return Ok(());
         }
-        if self.database.startup.was_started_just_now() {
+        let has_reached_target = self.database.delay.record_exit(&self.cluster, &self.database)?;
+        if !has_reached_target && self.database.startup.was_started_just_now() {
             self.spawn_postgres_job(PostgresJob::Starting, |executor, place| executor.diagnose_postgres_exit(place));
             return Ok(());
         }
@@ -759,7 +760,7 @@ impl StepExecutor {
         spec.args.extend(self.database.delay.apply(&self.cluster)?);
         self.database.timeline_limit.reset()?;
         let promoted = self.cluster.store.state().assignment.as_ref().map(|record| record.value.promoted);
-        let may_end_again = self.database.startup.diagnose_and_record_previous_exit(promoted);
+        let may_end_again = !has_reached_target && self.database.startup.diagnose_and_record_previous_exit(promoted);
         if may_end_again {
             self.cluster_settings.request_validation();
         }

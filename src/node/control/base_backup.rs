@@ -17,6 +17,7 @@ use hasup_postgres::basebackup::{BaseBackup, is_checksum_failure, is_interruptio
 use hasup_postgres::layout::exists;
 use hasup_postgres::requirements::DatabaseRequirements;
 use hasup_store::tables::releases;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::step::{StepError, replication_source};
@@ -47,8 +48,8 @@ pub(crate) struct BaseBackupClient {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
     backup: Arc<BackupParts>,
-    /// Whether this daemon has tried to take the database from the backups.
-    has_tried_backups: AtomicBool,
+    /// Why this daemon could not take the database from the backups. It does not try again.
+    restore_failure: Mutex<Option<String>>,
     /// The rate limit for a base backup, in KiB per second.
     copy_rate_kib: Option<u32>,
     /// The attempts to copy a named source that have failed without progress since the last complete backup.
@@ -63,7 +64,7 @@ impl BaseBackupClient {
             cluster: Arc::clone(&backup.cluster),
             database: Arc::clone(&backup.database),
             backup: Arc::clone(backup),
-            has_tried_backups: AtomicBool::new(false),
+            restore_failure: Mutex::default(),
             copy_rate_kib,
             named_source_failures: AtomicU32::new(0),
             has_met_invalid_page: AtomicBool::new(false),
@@ -81,12 +82,11 @@ impl BaseBackupClient {
         let postgres = &self.database.postgres;
         // The backups' engine cannot limit its rate.
         let is_free_choice = self.copy_rate_kib.is_none() && self.stored_source()?.is_none();
-        if !is_free_choice || !is_first_copy(postgres.layout())? || self.has_tried_backups.load(Ordering::Relaxed) {
+        if !is_free_choice || !is_first_copy(postgres.layout())? || self.restore_failure.lock().is_some() {
             return Ok(None);
         }
         let Some(label) = first_copy::choose_backup(&self.backup, active) else { return Ok(None) };
         let source = self.base_backup_params(active, active, ssl)?;
-        self.has_tried_backups.store(true, Ordering::Relaxed);
 
         tracing::info!(backup = label, "restoring the database from the backups");
         let restored = async {
@@ -98,8 +98,14 @@ impl BaseBackupClient {
         self.database.measurements.record_base_backup_progress(None);
         if let Err(error) = &restored {
             tracing::warn!(error, "could not restore the database from the backups; taking a base backup instead");
+            *self.restore_failure.lock() = Some(format!("the backup {label} could not be used instead: {error}"));
         }
         Ok(restored.ok().map(|()| label))
+    }
+
+    /// Returns a fact for the history if the base backup that has just ended has replaced a failed restore.
+    pub(super) fn take_restore_failure(&self) -> Option<String> {
+        self.restore_failure.lock().take()
     }
 
     /// Takes a base backup, as a rule from `active`, and returns the source node.

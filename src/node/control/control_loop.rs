@@ -308,9 +308,7 @@ impl ControlLoop {
             });
             let is_heard = !is_stopped_for_upgrade && heard.is_some_and(|peer| peer.is_recently_reachable(boot_now()));
             // A delayed replica asks for WAL from its replay position, although it has that WAL on its disk.
-            let has_replayed_all =
-                || self.database.last_observation().live_facts().is_some_and(|it| it.ran_out_of_local_wal);
-            if (!self.cluster.local_node.is_delayed() || has_replayed_all())
+            if !self.has_delayed_wal()
                 && self.database.source.search_log_for_receiver_errors(record.value.node, is_heard)
             {
                 self.spawn_wal_removal_check(&record.value);
@@ -325,7 +323,8 @@ impl ControlLoop {
         let mut view = self.build_node_view(&state);
         let switch_rules = self.executor.data_switcher.advance(&state, switch_progress, &mut view);
         if view.is_replica() {
-            view.replica_source = self.source_chooser.choose(&view, &zones_of(&state));
+            let is_replaying = self.has_delayed_wal() && !view.postgres.is_streaming;
+            view.replica_source = self.source_chooser.choose(&view, &zones_of(&state), is_replaying);
         }
         self.cluster.role.quorum.lock().observe(&view);
         let mut plan = with_member_names(&state, || decide(&view));
@@ -408,6 +407,13 @@ impl ControlLoop {
         self.consul.set_managed_entries(consul::managed_catalog_entries(&status));
         self.cluster.role.writes_blocked.lock().clone_from(&status.writes_blocked);
         self.published.send_replace(Arc::new(status));
+    }
+
+    /// Returns whether this node is a delayed replica that may not have replayed all WAL on its disk.
+    fn has_delayed_wal(&self) -> bool {
+        let has_replayed_all =
+            || self.database.last_observation().live_facts().is_some_and(|it| it.ran_out_of_local_wal);
+        self.cluster.local_node.is_delayed() && !has_replayed_all()
     }
 
     fn build_node_view(&mut self, state: &ReplicatedState) -> NodeView {

@@ -8,12 +8,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use hasup_api::error::ApiError;
 use hasup_base::types::{Lsn, NodeId};
 use hasup_ha::operations::major_upgrade::{
     ConvertedDatabase, Findings, MajorUpgrade, NodeProgress, SwitchAction, UpgradeOrder, UpgradePhase,
 };
 use hasup_ha::record::Durability;
+use hasup_ha::record::Member;
 use hasup_ha::view::PostgresJob;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -239,6 +241,7 @@ impl UpgradeWorker {
         findings.conversion_time = report.conversion_time;
         if order.source == self.cluster.local_node.me {
             backup::prepare_source(&self.backup, order, findings).await;
+            findings.warnings.extend(self.check_replicas(order.to).await);
         } else if self.is_true("report whether its replay is paused", "pg_catalog.pg_is_wal_replay_paused()").await? {
             let obstacle = "WAL replay is paused on this node. Run `SELECT pg_wal_replay_resume()` there";
             findings.obstacles.push(obstacle.to_owned());
@@ -248,6 +251,22 @@ impl UpgradeWorker {
             return Ok(None);
         }
         Ok(Some(Source::prepare(postgres, &programs, upgrade.id, owner_code).await?))
+    }
+
+    /// Returns a warning for each replica that will not follow an upgrade to the version `major`.
+    async fn check_replicas(&self, major: u32) -> Vec<String> {
+        let state = self.cluster.store.state();
+        let notice = PeerNotice::RollBackCheck { major, bytes: 0 };
+        let check = async |member: &Member| {
+            let name = &member.name;
+            if member.capabilities().is_delayed() {
+                return Some(format!("The delayed replica {name} stays behind until `hasup nodes rebuild {name}`"));
+            }
+            let error = self.ask(member.id, &notice).await.err()?;
+            Some(format!("The replica {name} will serve no reads until it can run PostgreSQL {major}: {error}"))
+        };
+        let replicas = state.members.values().filter(|member| member.capabilities().is_replica());
+        join_all(replicas.map(|member| check(member))).await.into_iter().flatten().collect()
     }
 
     /// Converts the database of the active node, once the control loop has stopped it and resigned.

@@ -242,6 +242,7 @@ impl DatabaseRebuilder {
         let fact = failed.map_or(why.clone(), |error| format!("{why}, and the rewind failed: {error}"));
         let mut facts = vec![fact];
         if let RebuildMethod::Copy(node) = method {
+            facts.extend(self.base_backup.take_restore_failure());
             facts.extend(self.base_backup.describe_replaced_source(node));
             facts.extend(self.base_backup.describe_damaged_source(node));
         }

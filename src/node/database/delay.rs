@@ -1,8 +1,9 @@
 //! The replay of a delayed replica (L37): its delay, a hold, and an advance to a time.
 //!
 //! A hold is the greatest delay. That needs no restart, keeps the WAL receiver running, and outlasts a crash. An advance
-//! needs a recovery target to be exact, and so a restart.
+//! needs a recovery target to be exact. PostgreSQL is restarted with it, exits there, and is then started under a hold.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use hasup_api::replica::ReplayOrder;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::sys::optional;
 use hasup_ha::persistent_state::DataState;
+use hasup_ha::plan::NodeWaitReason;
 use hasup_ha::record::DataMember;
 use hasup_ha::replica::{DelayReport, DelayState};
 use hasup_postgres::guard::StopMode;
@@ -27,6 +29,9 @@ use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of runs that must end at a target before a start without it replays that far. An exit records the end of
+/// replay only if it has no restartpoint to make, and the second run has none.
+const RUNS_TO_TARGET: usize = 2;
 
 /// The contents of `replay-order.json`. A new copy of the database is not delayed until this file names it, as it must
 /// first become consistent and stream.
@@ -52,6 +57,8 @@ pub(crate) struct DelayedReplay {
     /// The saved order, or `Err` if its file is unreadable. The lock also orders the changes of the settings.
     saved: Mutex<Result<Option<SavedOrder>, ()>>,
     observed: Mutex<Observed>,
+    /// The runs of PostgreSQL that have reached the order's target, each identified by its start in the server log.
+    runs_to_target: Mutex<BTreeSet<u64>>,
     order_changed: Notify,
 }
 
@@ -60,7 +67,13 @@ impl DelayedReplay {
         let saved = optional::read_json(order_file(&postgres)).map_err(|error| {
             tracing::warn!(%error, "could not read whether this delayed replica is held, so it is held");
         });
-        Self { postgres, saved: Mutex::new(saved), observed: Mutex::default(), order_changed: Notify::new() }
+        Self {
+            postgres,
+            saved: Mutex::new(saved),
+            observed: Mutex::default(),
+            runs_to_target: Mutex::default(),
+            order_changed: Notify::new(),
+        }
     }
 
     /// Returns the order that applies to this node's database, or `None` if its replay is not delayed.
@@ -74,8 +87,45 @@ impl DelayedReplay {
         let new = SavedOrder { data: own_data(cluster), order };
         self.postgres.layout().write_json(&order_file(&self.postgres), &new)?;
         *saved = Ok(Some(new));
+        self.runs_to_target.lock().clear();
         self.order_changed.notify_one();
         replay_delay::set_delay(&self.postgres, delay_for(Some(order), cluster))
+    }
+
+    /// Returns whether the last run of the stopped PostgreSQL has ended at a target, which is no failure. Turns a
+    /// completed advance into a hold.
+    pub(crate) fn record_exit(&self, cluster: &Cluster, database: &LocalDatabase) -> Result<bool, PgError> {
+        let log_start = {
+            let tracked = database.tracker.lock();
+            tracked.startup.started_at().map(|_| tracked.startup.server_log_start())
+        };
+        let Some(log_start) = log_start.filter(|_| cluster.local_node.is_delayed()) else { return Ok(false) };
+        if !replay_delay::has_reached_target(&database.server_log.tail(log_start)) {
+            return Ok(false);
+        }
+
+        if target_of(self.order(cluster)).is_some() {
+            self.runs_to_target.lock().insert(log_start);
+            if self.runs_to_target.lock().len() >= RUNS_TO_TARGET {
+                self.set_order(cluster, ReplayOrder::Hold)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether replay stands still at `point` because of the order.
+    pub(crate) fn is_held_at(&self, cluster: &Cluster, point: &ReplayPoint) -> bool {
+        match self.order(cluster) {
+            None | Some(ReplayOrder::Resume) => false,
+            Some(ReplayOrder::Hold) => {
+                point.has_target(None) && point.delay() == MAX_APPLY_DELAY && point.wait.is_some()
+            }
+            // The target is beyond the last WAL that this replica will ever have.
+            Some(ReplayOrder::AdvanceTo(until_ms)) => {
+                let stays_behind = cluster.role.plan.borrow().waiting_on.contains(&NodeWaitReason::RebuildOrder);
+                stays_behind && point.has_target(Some(until_ms)) && point.wait == Some(ReplayRest::Wal)
+            }
+        }
     }
 
     /// Writes the delay that the order calls for, and returns the further arguments for a start of PostgreSQL.
@@ -109,9 +159,9 @@ impl DelayedReplay {
     /// Returns what a delayed replica tells the other nodes.
     pub(crate) fn report(&self, cluster: &Cluster, stays_behind: bool) -> DelayReport {
         let order = self.order(cluster);
-        let observed = self.observed.lock();
+        let observed = self.observed.lock().clone();
         let wait = observed.point.as_ref().and_then(|point| point.wait);
-        let is_held = order.zip(observed.point.as_ref()).is_some_and(|(order, point)| is_held_at(order, point));
+        let is_held = observed.point.as_ref().is_some_and(|point| self.is_held_at(cluster, point));
         DelayReport {
             seconds: delay_for(Some(ReplayOrder::Resume), cluster).as_secs(),
             state: match order {
@@ -172,16 +222,6 @@ impl DelayedReplay {
         }
         Ok(())
     }
-}
-
-/// Returns whether replay stands still at `point` because of `order`.
-pub(crate) fn is_held_at(order: ReplayOrder, point: &ReplayPoint) -> bool {
-    let is_in_effect = match order {
-        ReplayOrder::Resume => false,
-        ReplayOrder::Hold => point.has_target(None) && point.delay() == MAX_APPLY_DELAY,
-        ReplayOrder::AdvanceTo(until_ms) => point.has_target(Some(until_ms)),
-    };
-    is_in_effect && point.wait.is_some()
 }
 
 /// Returns whether this delayed replica has a complete database, which streams from the source that it will keep.

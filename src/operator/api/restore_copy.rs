@@ -53,7 +53,8 @@ pub struct CopyStartBody {
     /// Whether to leave out the objects that cannot be restored, instead of failing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_failed: bool,
-    /// The held, delayed replica to copy from, instead of a time in the backups. Since 0.24.0.
+    /// The held, delayed replica to copy from, instead of the backups. Without `at_ms`, its data are taken as they are.
+    /// Since 0.24.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_replica: Option<String>,
 }

@@ -21,8 +21,8 @@ use super::{BalancerCredentials, EndpointConfig, LogConfig, LogFormat, NodeConfi
 use crate::types::units::{parse_duration, parse_rate};
 use crate::types::{NodeMode, NodeName, ZoneName};
 
-/// The delays of a replica. PostgreSQL's limit is just below 25 days.
-const DELAY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24 * 24);
+/// The delays of a replica. A hold is PostgreSQL's greatest delay, of nearly 25 days, and must last much longer.
+const DELAY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(7 * 24);
 
 /// The machine's host name and address, from which the defaults of some settings are derived.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -192,7 +192,7 @@ impl ConfigValidator {
         let text = Some(self.text("delay", "")).filter(|text| !text.is_empty())?;
         let delay = parse_duration(&text).ok().filter(|delay| DELAY_RANGE.contains(delay));
         if delay.is_none() {
-            self.report_problem("delay", "is not valid", "use a duration from 1s to 24 days, like `4h`");
+            self.report_problem("delay", "is not valid", "use a duration from 1s to 7 days, like `4h`");
         } else if matches!(mode, NodeMode::Auto | NodeMode::Replica) {
             *mode = NodeMode::Replica;
         } else {

@@ -19,6 +19,8 @@ use crate::cluster::{Cluster, member_name};
 use crate::database::LocalDatabase;
 use crate::links::planned_outage::planned_outage;
 
+/// The time for which the other nodes' paused clients wait for the pool of a replica.
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for a node to report that its pool has paused.
 const PAUSE_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_millis(500));
 /// Timeout for a node to confirm that it resumes.
@@ -122,11 +124,12 @@ impl HandoverPause {
         let state = self.cluster.store.state();
         let others = state.members.keys().filter(|node| **node != self.cluster.local_node.me);
         let send = |node: NodeId| {
-            let name = member_name(node, &state);
+            let (name, is_replica) = (member_name(node, &state), crate::cluster::replicas::is_replica(&state, node));
             async move {
                 tokio::select! {
                     biased;
                     () = self.wait_until_silent(node) => {}
+                    () = tokio::time::sleep(REPLICA_TIMEOUT), if is_replica => {}
                     sent = peer::call::<()>(&self.cluster, node, request, limit) => if let Err(error) = sent {
                         tracing::warn!(%error, ?request, "the pool on {name} did not respond");
                     }

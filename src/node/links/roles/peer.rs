@@ -140,7 +140,7 @@ async fn catch_up(service: &RoleService, revision: u64, orders: &[(String, u64)]
     service.watch.wait_until_settled(revision).await;
     let node = &service.cluster.local_node;
     let is_held_back = held_back_node(&service.cluster.store.state()) == Some(node.me);
-    while node.has_current_database() && !is_held_back && !orders.is_empty() {
+    while node.holds_database() && !is_held_back && !orders.is_empty() {
         if let Ok(applied) = applied_revisions(&service.postgres).await
             && orders.iter().all(|(subject, revision)| applied.get(subject) >= Some(revision))
         {

@@ -166,7 +166,7 @@ impl LoginWatch {
     }
 
     fn has_server(&self) -> bool {
-        self.cluster.local_node.has_current_database() && self.postgres.postmaster().is_some()
+        self.cluster.local_node.holds_database() && self.postgres.postmaster().is_some()
     }
 
     /// Ends the sessions of the `retired` logins. Returns whether there were none, and the database has disabled those logins.

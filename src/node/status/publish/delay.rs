@@ -18,7 +18,10 @@ pub(super) fn delay_warning(name: &str, delay: &DelayStatus, now: Duration) -> O
              you do not need them, run `hasup nodes rebuild {name}`"
         )
     } else if delay.is_held {
-        format!("{name} is held with the data of {time}, and WAL accumulates. Run `hasup nodes resume {name}`")
+        format!(
+            "{name} is held with the data of {time}, until they are 24 days old, and WAL accumulates. Run \
+ `hasup nodes resume {name}`"
+        )
     } else if age > Duration::from_secs(delay.seconds) + OVERDUE_MARGIN {
         format!("{name} has the data of {time}, which is longer ago than its delay. Run `hasup status` on {name}")
     } else {

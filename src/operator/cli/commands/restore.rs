@@ -22,9 +22,9 @@ pub struct RestoreFlags {
     pub(crate) at: Option<u64>,
     #[command(flatten)]
     pub(crate) choice: ChoiceFlags,
-    /// Take the table or database from this held, delayed replica instead of the backups
+    /// Take the table or database from this held, delayed replica instead of the backups; --at is optional
     #[arg(long, value_name = "NODE", requires = "database")]
-    #[arg(conflicts_with_all = ["at", "lsn", "restore_point", "backup", "shell", "in_place", "cancel", "confirm_original_gone"])]
+    #[arg(conflicts_with_all = ["lsn", "restore_point", "backup", "shell", "in_place", "cancel", "confirm_original_gone"])]
     pub(crate) from_replica: Option<String>,
     /// Open psql on a read-only copy
     #[arg(long, group = "action", conflicts_with_all = ["table", "new_name"])]

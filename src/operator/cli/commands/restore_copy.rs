@@ -39,7 +39,8 @@ pub(super) async fn run(cli: &Cli, flags: &RestoreFlags, at_ms: u64, out: Output
     let client = local::client(cli)?;
     let choice = flags.choice.to_choice();
     print_escaped_to_stderr(&match &flags.from_replica {
-        Some(replica) => format!("Restoring a copy from {replica}"),
+        Some(replica) if flags.at.is_none() => format!("Restoring a copy from {replica}"),
+        Some(replica) => format!("Restoring a copy from {replica} as of {}", describe_stop(at_ms, None)),
         None => format!("Restoring a copy as of {}", describe_stop(at_ms, choice.point.as_ref())),
     })?;
     match flags.database.clone().filter(|_| !flags.shell) {
