@@ -432,7 +432,13 @@ fn delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover(
         assert_replicates(active, replica, id);
         assert!(began.elapsed() >= Duration::from_secs(15), "{:?}", began.elapsed());
     };
+    let receiver = replica.sql("select pid from pg_stat_wal_receiver");
+    for durability in ["durability=one_node", "durability=two_nodes"] {
+        nodes[0].json(&["options", "set", durability]);
+        sleep(Duration::from_secs(3));
+    }
     assert_delayed(&nodes[0], &replica, 1);
+    assert_eq!(replica.sql("select pid from pg_stat_wal_receiver"), receiver);
     wait_until_ok(&nodes[0]);
     wait_until_ok(&replica);
     assert!((0..10).all(|_| server_for_reads(&replica) != replica.host));
@@ -470,6 +476,9 @@ fn delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover(
     active.json(&["nodes", "resume", &replica.name]);
     assert_delayed(active, &replica, 5);
     wait_until_ok(active);
+    // The replica's checks of itself become overdue after a minute.
+    sleep(Duration::from_secs(45));
+    wait_until_ok(&replica);
     assert_eq!(copied_at(&replica), first_copy);
 }
 

@@ -75,6 +75,8 @@ struct Stall {
 pub struct SourceChooser {
     stall: Option<Stall>,
     avoided_until: BTreeMap<NodeId, BootTime>,
+    /// When the followed node was last among the best sources.
+    was_best_at: BootTime,
 }
 
 impl SourceChooser {
@@ -107,6 +109,18 @@ impl SourceChooser {
         };
         let best_rank = best.iter().map(rank).max();
         best.retain(|node| Some(rank(node)) == best_rank);
+
+        if followed.is_none_or(|node| best.contains(&node)) {
+            self.was_best_at = view.now;
+        }
+        // A standby reconnects to the primary with each change of the synchronous standbys. That is no reason to leave it.
+        let still_works = |node: &NodeId| {
+            let is_usable = *node != assignment.node && !self.avoided_until.contains_key(node);
+            is_usable && view.postgres.is_streaming && current_report(view, *node).is_some()
+        };
+        if followed.as_ref().is_some_and(still_works) && view.now.since(self.was_best_at) < STALL_TIMEOUT {
+            return followed;
+        }
 
         // Replicas with consecutive ids spread over the standbys.
         let spread = usize::try_from(view.me.0).unwrap_or(0) % best.len();

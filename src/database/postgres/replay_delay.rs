@@ -16,6 +16,7 @@ const REPLAY_POINT_QUERY: &str = "\
 select json_build_object('lsn', pg_last_wal_replay_lsn(),
   'time_ms', floor(1000 * extract(epoch from
     coalesce(pg_last_xact_replay_timestamp(), (pg_control_checkpoint()).checkpoint_time)))::bigint,
+  'is_time_of_commit', pg_last_xact_replay_timestamp() is not null,
   'wait', case
     when wait_event = 'RecoveryApplyDelay' then 'delay'
     when pg_get_wal_replay_pause_state() = 'paused' then 'pause'
@@ -42,6 +43,7 @@ pub struct ReplayPoint {
     pub lsn: Lsn,
     /// The time of the last replayed commit, or else of the checkpoint where replay began, in Unix milliseconds.
     pub time_ms: u64,
+    pub is_time_of_commit: bool,
     /// `None` while replay is running.
     pub wait: Option<ReplayRest>,
     delay_ms: u64,

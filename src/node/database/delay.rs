@@ -48,6 +48,7 @@ struct Observed {
     point: Option<ReplayPoint>,
     /// The time of the data, which is kept while PostgreSQL does not respond.
     time_ms: Option<u64>,
+    is_time_of_commit: bool,
     has_advanced: bool,
 }
 
@@ -151,7 +152,9 @@ impl DelayedReplay {
         });
         let mut observed = self.observed.lock();
         observed.has_advanced = point.as_ref().zip(observed.point.as_ref()).is_some_and(|(new, old)| new.lsn > old.lsn);
-        observed.time_ms = point.as_ref().map(|point| point.time_ms).or(observed.time_ms);
+        if let Some(point) = &point {
+            (observed.time_ms, observed.is_time_of_commit) = (Some(point.time_ms), point.is_time_of_commit);
+        }
         observed.point.clone_from(&point);
         point
     }
@@ -169,7 +172,8 @@ impl DelayedReplay {
                 Some(ReplayOrder::AdvanceTo(_)) if !is_held => DelayState::Advancing,
                 Some(ReplayOrder::AdvanceTo(_) | ReplayOrder::Hold) => DelayState::Held,
             },
-            data_time_ms: observed.time_ms,
+            // The checkpoint of a promotion by hand has nothing to do with the age of the data.
+            data_time_ms: observed.time_ms.filter(|_| observed.is_time_of_commit || !stays_behind),
             has_wal_to_replay: observed.has_advanced || matches!(wait, Some(ReplayRest::Delay | ReplayRest::Pause)),
             stays_behind,
         }

@@ -267,6 +267,10 @@ impl AppPasswordSync {
 
     /// Returns whether PostgreSQL accepts the application's password.
     pub(crate) fn observation(&self) -> Observation {
+        if self.cluster.local_node.is_delayed() {
+            // Its database has an earlier password on purpose.
+            return Observation::new(Some(hasup_base::sys::clock::boot_now()), []);
+        }
         self.last_conclusion
             .observation(self.password_warning().map(|it| Problem::new(ProblemCode::PasswordRejected, it)))
     }

@@ -498,8 +498,8 @@ pub(crate) fn resolve_switchover_target<'a>(
     let target = to.map(|name| find_member(state, name)).transpose()?;
     if let Some(Member { name, .. }) = target.filter(|member| member.capabilities().is_replica()) {
         return Err(refusal_error(format!(
-            "{name} is a replica and cannot become active. Nothing was done. Name a data node, or run `hasup nodes set \
-             {name} replica=false` first"
+            "{name} is a replica and cannot become active. Nothing was done. Name a data node. `hasup manual replicas` \
+             shows how to make it one"
         )));
     }
     if let Some(Member { name, .. }) = target.filter(|member| !member.capabilities().holds_data) {

@@ -57,8 +57,8 @@ impl DelayStatus {
     pub fn describe_state(&self) -> String {
         match (self.is_advancing, self.is_held, self.stays_behind) {
             (true, ..) => "advancing".to_owned(),
-            (_, true, _) => "held".to_owned(),
             (.., true) => "left behind".to_owned(),
+            (_, true, _) => "held".to_owned(),
             _ => format!("delayed {}", format_seconds(self.seconds)),
         }
     }

@@ -117,7 +117,10 @@ pub fn report_error(error: &CliError, json: bool) -> ExitCode {
 /// The command failed, was refused, or has an unknown outcome.
 pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
     let out = output::responses::OutputWriter::new(cli.reach.json);
-    past_time::echo_at_flag(instant_to_echo(&cli.command), cli.reach.json)?;
+    past_time::echo_time_flag("--at", instant_to_echo(&cli.command), cli.reach.json)?;
+    if let Command::Nodes { command: Some(args::NodesCommand::Advance { to, .. }) } = &cli.command {
+        past_time::echo_time_flag("--to", Some(*to), cli.reach.json)?;
+    }
     match dispatch_command(cli, out).await {
         Err(CliError::Node(error)) if error.already_holds && cli.command.has_if_needed() => {
             out.print(&ActionResponse::unchanged(&error.message), &error.message)?;
@@ -134,7 +137,6 @@ fn instant_to_echo(command: &Command) -> Option<u64> {
         Command::Why(commands::why::WhyFlags { at }) | Command::Switchover { at, .. } => {
             at.map(|seconds| seconds.saturating_mul(1000))
         }
-        Command::Nodes { command: Some(args::NodesCommand::Advance { to, .. }) } => Some(*to),
         // A restore names where it stops, which is the LSN if there is one.
         Command::Restore(flags) if flags.choice.to_choice().point.is_some() => flags.at,
         _ => None,

@@ -97,11 +97,11 @@ pub(crate) fn format_utc_and_local(at_ms: u64) -> String {
     format_in(at_ms, &TimeZone::system())
 }
 
-/// Prints to standard error the instant that the flag `--at` was understood as, because commands differ in the zone that
+/// Prints to standard error the instant that `flag` was understood as, because commands differ in the zone that
 /// they assume. Prints nothing with `--json`, as standard error then holds only the error's JSON.
-pub(crate) fn echo_at_flag(at_ms: Option<u64>, is_json: bool) -> anyhow::Result<()> {
+pub(crate) fn echo_time_flag(flag: &str, at_ms: Option<u64>, is_json: bool) -> anyhow::Result<()> {
     match at_ms.filter(|_| !is_json) {
-        Some(at_ms) => print_escaped_to_stderr(&format!("--at means {}", format_utc_and_local(at_ms))),
+        Some(at_ms) => print_escaped_to_stderr(&format!("{flag} means {}", format_utc_and_local(at_ms))),
         None => Ok(()),
     }
 }

@@ -48,7 +48,7 @@ use crate::host::local::LocalSettings;
 use crate::host::privileges::{block_on_unprivileged, select_unprivileged_user};
 use crate::output::responses::OutputWriter;
 use crate::output::responses::print_escaped_to_stderr;
-use crate::past_time::{echo_at_flag, format_utc_and_local, parse_past_time};
+use crate::past_time::{echo_time_flag, format_utc_and_local, parse_past_time};
 
 /// The id of the group `nogroup`, which owns nothing.
 const NO_GROUP: u32 = 65_534;
@@ -130,7 +130,7 @@ impl<'a> RestoreSource<'a> {
         }
         let at_ms = flags.at.as_deref().map(parse_past_time).transpose();
         let at_ms = at_ms.map_err(|error| CliError::Usage(format!("--at: {error}. Nothing was changed")))?;
-        echo_at_flag(at_ms, cli.reach.json)?;
+        echo_time_flag("--at", at_ms, cli.reach.json)?;
         let mut target = flags.access.resolve(text)?;
         let marker = read_marker(cli, node, &target)?.ok_or_else(|| {
             refusal(format!(

@@ -225,10 +225,15 @@ fn node_table(status: &Status) -> String {
         let is_excluded = node.nofailover || node.capabilities().is_replica();
         let priority = if is_excluded { "never".to_owned() } else { node.priority.to_string() };
         let raft = node.raft.as_str().to_owned();
+        let source = match &node.streams_from {
+            Some(source) => format!(" (from {source})"),
+            None if node.delay.is_some() => " (not streaming)".to_owned(),
+            None => String::new(),
+        };
         vec![
             node.name.clone(),
             node.address.clone(),
-            node.describe_state() + &node.streams_from.as_ref().map(|it| format!(" (from {it})")).unwrap_or_default(),
+            node.describe_state() + &source,
             raft,
             priority,
             lag,
