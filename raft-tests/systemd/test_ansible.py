@@ -105,6 +105,7 @@ class Site:
         self.hosts = [network.boot(f"db{number}") for number in (1, 2, 3)]
         with ThreadPoolExecutor() as pool:
             list(pool.map(self.prepare, self.hosts))
+        self.host_variables = {host.name: {} for host in self.hosts}
         self.variables = {
             "ansible_ssh_private_key_file": str(self.key),
             "ansible_ssh_args": "-F none -o ControlMaster=auto -o ControlPersist=20s -o ServerAliveInterval=10"
@@ -125,7 +126,7 @@ class Site:
         host.run("touch /var/lib/apt/lists; mkdir /srv/uploads; systemctl start ssh")
 
     def command(self, flags, playbook=EXAMPLE / "site.yml"):
-        hosts = {host.name: {"ansible_host": host.address} for host in self.hosts}
+        hosts = {host.name: {"ansible_host": host.address} | self.host_variables[host.name] for host in self.hosts}
         inventory = self.directory / "inventory.json"
         inventory.write_text(json.dumps({"hasup": {"hosts": hosts, "vars": self.variables}}))
         settings = f"ANSIBLE_HOME={self.directory} ANSIBLE_SSH_CONTROL_PATH_DIR={self.directory} ANSIBLE_TIMEOUT=60"
@@ -333,6 +334,28 @@ class Playbook(unittest.TestCase):
         wait_for("the address", lambda: f"{SUBNET}.100" in active.output("ip address"), TIMEOUT)
         active.run("date +%N >/srv/uploads/file")
         wait_for("the replicas", lambda: len({host.output("cat /srv/uploads/file") for host in hosts}) == 1, TIMEOUT)
+
+    def test_replica_joins_last_and_counts_as_no_voter(self):
+        with Network("trixie") as network:
+            site = Site(network)
+            db1, db2, _ = site.hosts
+            site.host_variables = {
+                "db1": {"hasup_zone": "a"},
+                "db2": {"hasup_zone": "a", "hasup_replica": True},
+                "db3": {"hasup_zone": "b"},
+            }
+            site.variables["hasup_options"]["durability"] = "two_zones"
+            site.play()
+            status = db1.status()
+            nodes = [(node["name"], node["kind"], node["zone"]) for node in sorted(status["nodes"], key=lambda it: it["id"])]
+            self.assertEqual(nodes, [("db1", "data", "a"), ("db3", "data", "b"), ("db2", "replica", "a")])
+            self.assertEqual(status["cluster"]["durability"], "two_zones")
+            site.assert_unchanged()
+
+            db2.power_off()
+            site.host_variables["db3"]["hasup_zone"] = "c"
+            site.play("--limit '!db2'")
+            wait_for("the new zone", lambda: "c" in [node["zone"] for node in db1.status()["nodes"]], TIMEOUT)
 
     def test_no_second_cluster_is_started(self):
         with Network("trixie") as network:

@@ -30,8 +30,10 @@ CASES = {
     "hasup_receivers: [{name: chat, state: removed}]": "Item 1 of hasup_receivers",
     "hasup_databases: {no: {}, shop: [citext]}": "does not read it as text. hasup_databases.shop must be a mapping",
     "{hasup_postgres_exporter: true, hasup_roles: {postgres_exporter: {}}}": "Remove that from hasup_roles",
+    "{hasup_zone: 1, hasup_delay: 4}": "as a number or a boolean. hasup_delay must be",
+    "hasup_delay: 4h": "Put a data node first",
     "hasup_app_password: VAULTED\nhasup_postgres_settings:\n  app.secret: VAULTED\n  work_mem:": ACCEPTED,
-    "{hasup_pool: 'yes', hasup_timeout: '60', hasup_backup_target: false, hasup_replace: db1, hasup_roles: {a: }}": ACCEPTED,
+    "{hasup_zone: a, hasup_pool: 'yes', hasup_timeout: '60', hasup_backup_target: false, hasup_replace: db1, hasup_roles: {a: }}": ACCEPTED,
     "hasup_receivers: [{name: a, state: absent}, {name: b, arguments: [webhook], secret: x}]": ACCEPTED,
 }
 

@@ -15,6 +15,12 @@ hasup_timeout: 600
 # The node file, /etc/hasup/hasup.toml. A change restarts the nodes one at a time.
 hasup_node_name: "{{ inventory_hostname_short }}"
 hasup_host_ip: "{{ ansible_host | default(inventory_hostname) }}"
+# The rack, room or availability zone of the host. See also `durability: two_zones` in hasup_options.
+hasup_zone: null
+# Whether the host joins as a replica, which only serves reads. For a member, use `hasup nodes set NODE replica=…`.
+hasup_replica: false
+# The delay of a delayed replica, such as 4h. It implies hasup_replica.
+hasup_delay: null
 # Further settings by their full names: {postgres.listen: [0.0.0.0], postgres.settings.work_mem: 16MB}
 hasup_node_settings: {}
 # The text of /etc/hasup/declared.toml. Install its programs and create its directories before this role runs.
@@ -46,7 +52,7 @@ hasup_app_password: null
 #   hasup_roles: {report: {member_of: [shop_reader], settings: {statement_timeout: 30s}}}
 hasup_databases: {}
 hasup_roles: {}
-# True runs Debian's prometheus-postgres-exporter on each data node, as the role postgres_exporter. False removes nothing.
+# True runs Debian's prometheus-postgres-exporter beside each PostgreSQL, as the role postgres_exporter. False removes nothing.
 hasup_postgres_exporter: false
 
 # A directory that all nodes mount and postgres owns, s3://… or sftp://…; false disables backups.

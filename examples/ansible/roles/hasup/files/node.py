@@ -78,6 +78,15 @@ def describe(status: Any) -> str:
     return "; ".join([status["cluster"]["failure_cost"], *problems, *status["waiting_on"]])
 
 
+def is_replica(node: Any) -> bool:
+    return node["kind"] in ("replica", "delayed_replica")
+
+
+def relevant_nodes(status: Any) -> list[Any]:
+    """Returns this machine's node and all that may vote. No other replica has a bearing on a step here."""
+    return [node for node in status["nodes"] if node["name"] == status["me"] or not is_replica(node)]
+
+
 def survey() -> Any:
     """Finds out whether this machine belongs to a cluster. That is read from the disk, as the daemon may be broken."""
     node_file = read(NODE_FILE)
@@ -112,6 +121,7 @@ def survey() -> Any:
         "members": members,
         "has_held_back_node": bool(held_back),
         "is_held_back": identity.get("name") in held_back,
+        "is_replica": any(node["name"] == identity.get("name") and is_replica(node) for node in nodes),
         "has_root_key": NODE_FILE.with_name("root.key").exists(),
         "has_foreign_node_file": node_file is not None and not node_file.startswith("# Managed by Ansible"),
         "stopped_units": [unit for unit in UNITS if run("systemctl", "is-active", unit).returncode],
@@ -153,14 +163,15 @@ def depends_on_one_node_by_layout(status: Any) -> bool:
 
 
 def wait_until_healthy(name: str, timeout: str) -> Any:
-    """Waits until all nodes work, no operation runs, and a cluster of three or more can lose any node."""
+    """Waits until the relevant nodes work, no operation runs, and a cluster of three or more voters can lose any."""
 
     def attempt() -> Any:
         status = status_with_quorum(name)
-        states = {node["state"] for node in status["nodes"]}
+        states = {node["state"] for node in relevant_nodes(status)}
+        voters = [node for node in status["nodes"] if not is_replica(node)]
         # A rotation lasts for weeks, and conflicts with no restart.
         steps = [it["step"] for it in status.get("operations", []) if not it["kind"].endswith("_rotation")]
-        cannot_be_redundant = len(status["nodes"]) < 3 or depends_on_one_node_by_layout(status)
+        cannot_be_redundant = len(voters) < 3 or depends_on_one_node_by_layout(status)
         is_redundant = status["cluster"]["losses_survived"] > 0 or cannot_be_redundant
         is_working = "active" in states and states <= {"active", "standby", "witness"}
         if steps or status["cluster"].get("paused") or not (is_working and is_redundant):
@@ -177,7 +188,7 @@ def wait_until_working(name: str, timeout: str) -> Any:
 
     def attempt() -> Any:
         status = status_with_quorum(name)
-        states = {node["state"] for node in status["nodes"] if not (node.get("held_back_on") and node["is_reachable"])}
+        states = {node["state"] for node in relevant_nodes(status) if not (node.get("held_back_on") and node["is_reachable"])}
         if status["cluster"].get("paused") or "active" not in states or not states <= {"active", "standby", "witness"}:
             raise Failure(f"The cluster is not healthy: {describe(status)}")
         return {}

@@ -17,7 +17,14 @@ hasup_has_applications: "{{ hasup_applications.databases | length + hasup_applic
 hasup_exporter_role:
   postgres_exporter: {login: true, createdb: false, replication: false, member_of: [pg_monitor]}
 hasup_is_witness: "{{ hasup_node_settings.witness | default(false) | bool or hasup_node_settings.mode | default('') | lower == 'witness' }}"
-hasup_has_exporter: "{{ hasup_postgres_exporter | bool and not hasup_is_witness }}"
+# The node file's settings other than the name and the address.
+hasup_file_settings: >-
+  {{ hasup_node_settings | combine({'zone': hasup_zone} if hasup_zone else {}, {'delay': hasup_delay} if hasup_delay else {},
+                                   {'mode': 'replica'} if hasup_replica | bool else {}) }}
+hasup_is_delayed: "{{ hasup_file_settings.delay | default('') | string | length > 0 }}"
+hasup_is_replica: "{{ hasup_is_delayed or hasup_file_settings.mode | default('') | lower == 'replica' }}"
+# A delayed replica would get the exporter's role, and each new password, only after its delay.
+hasup_has_exporter: "{{ hasup_postgres_exporter | bool and not hasup_is_witness and not hasup_is_delayed }}"
 
 hasup_hosts: "{{ groups[hasup_group] | default([]) }}"
 hasup_is_whole_group: "{{ hasup_hosts | difference(ansible_play_batch) | length == 0 }}"
@@ -29,10 +36,10 @@ hasup_members: "{{ hasup_nodes | dict2items | selectattr('value.state', '==', 'm
 hasup_quorum: "{{ hasup_members | selectattr('value.has_quorum') | list }}"
 hasup_has_held_back_node: "{{ hasup_quorum | selectattr('value.has_held_back_node') | list | length > 0 }}"
 # The host that runs the commands for the cluster. A token from a node without root's key would spread another key, and a
-# node that is held back on the former version of PostgreSQL cannot check settings.
+# node that is held back on the former version of PostgreSQL cannot check settings. A replica's database may lag.
 hasup_delegate: >-
-  {{ ((hasup_quorum | selectattr('value.has_root_key') | sort(attribute='value.is_held_back')
-       + hasup_quorum | sort(attribute='value.is_held_back'))
+  {{ ((hasup_quorum | selectattr('value.has_root_key') | sort(attribute='value.is_held_back,value.is_replica')
+       + hasup_quorum | sort(attribute='value.is_held_back,value.is_replica'))
       | map(attribute='key') | list + hasup_hosts)[0] }}
 hasup_is_lost: >-
   {{ hasup_node.state in ['empty', 'unclear']
@@ -46,6 +53,9 @@ hasup_variable_types:
   hasup_postgres_packages: [list]
   hasup_replace: [list, text]
   hasup_timeout: [number]
+  hasup_zone: [text, "null"]
+  hasup_replica: [boolean]
+  hasup_delay: [text, "null"]
   hasup_node_settings: [mapping]
   hasup_declarations: [text, "null"]
   hasup_updates: [boolean, "null"]
