@@ -1,6 +1,6 @@
 //! Tests chaos runs with features. The schedules in `feature-schedules` must pass, and their checkers must expose the
 //! known defects of release 0.15.0. Only `defects_are_found` is for a program with added defects. The schedules with
-//! `break` steps are there too, as they are not simulated either.
+//! `break` steps or zones are there too, as they are not simulated either.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -15,21 +15,24 @@ use raft_tests::program::{
 use serde_json::Value;
 
 /// The checkers that the tests here prove on nodes with a defect, instead of a mutation.
-pub(crate) const PROVEN_CHECKERS: [&str; 7] = [
+pub(crate) const PROVEN_CHECKERS: [&str; 8] = [
     "backups_restore",
     "access_rules_hold",
     "edited_file_kept",
+    "replicas_passive",
     "status_true",
     "notified",
     "pool_rows",
     "operations_end",
 ];
 
-/// A program whose check always passes, which adds no receiver, and whose rotation of the CA does not end.
+/// A program whose check always passes, which adds no receiver, whose rotation of the CA does not end, and whose
+/// replicas join as data nodes.
 const DEFECTIVE_HASUP: &str = r#"#!/bin/sh
 case " $* " in
 *" check "* | *" notify add "*) echo {} && exit ;;
 *" ca rotate "*) set -- $(echo "$@" | sed 's/--overlap 2s/--overlap 30d/') ;;
+" join "*) set -- "$@" --mode auto ;;
 esac
 exec "$(dirname "$(readlink -f "$0")")/hasup" "$@"
 "#;
@@ -193,16 +196,33 @@ fn false_status_missing_notification_lost_row_and_endless_operation_are_found() 
     if let Some(why) = skip_reason() {
         return skip("false_status_missing_notification_lost_row_and_endless_operation_are_found", &why);
     }
+    assert_defective_program_violates("defects_are_found", &PROVEN_CHECKERS[4..]);
+}
+
+/// Asserts that each of `checkers` finds a violation if the nodes of the schedule `name` run [`DEFECTIVE_HASUP`].
+fn assert_defective_program_violates(name: &str, checkers: &[&str]) {
     let dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
-    let (program, schedule) = (dir.path().join("defective"), schedule_path("defects_are_found"));
+    let (program, schedule) = (dir.path().join("defective"), schedule_path(name));
     fs::copy(hasup_binary(), dir.path().join("hasup")).unwrap();
     fs::write(&program, DEFECTIVE_HASUP).unwrap();
     for path in [dir.path(), &program] {
         fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
     }
     assert_run(&["--schedule", schedule.to_str().unwrap(), "--node-binary", program.to_str().unwrap()], |report| {
-        PROVEN_CHECKERS[3..].iter().all(|checker| violations(report, checker) > Some(0))
+        checkers.iter().all(|checker| violations(report, checker) > Some(0))
     });
+}
+
+#[test]
+#[ignore = "full"]
+fn loss_of_a_zone_loses_no_row_and_a_synchronous_replica_is_found() {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
+        return skip("loss_of_a_zone_loses_no_row_and_a_synchronous_replica_is_found", &why);
+    }
+    assert_run(&["--schedule", schedule_path("zone_is_lost").to_str().unwrap()], |report| {
+        crate::is_ok_apart_from_timing(report) && violations(report, "replicas_passive") == Some(0)
+    });
+    assert_defective_program_violates("zone_is_lost", &["replicas_passive"]);
 }
 
 /// Asserts that the schedule `name` passes, and that `successor_serves` has judged a move of the role in it.

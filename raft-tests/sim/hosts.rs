@@ -88,6 +88,7 @@ pub fn victims(hosts: &[SimHost], victim: &FaultTarget, roles: RoleHosts) -> Res
         FaultTarget::Down => Ok(all.filter(|host| hosts[*host].is_down).collect()),
         FaultTarget::All => Ok(all.collect()),
         FaultTarget::Host(name) => one(hosts.iter().position(|host| host.name == name), name),
+        FaultTarget::ZoneOf(_) => Err("the simulator gives the hosts of a schedule file no zones".to_owned()),
     }
 }
 

@@ -170,7 +170,7 @@ impl<'a> ScheduleFileRun<'a> {
             | FaultTarget::Leader
             | FaultTarget::Last
             | FaultTarget::Host(_) => 1,
-            FaultTarget::Standbys | FaultTarget::Down | FaultTarget::All => hosts.len(),
+            FaultTarget::Standbys | FaultTarget::Down | FaultTarget::All | FaultTarget::ZoneOf(_) => hosts.len(),
         });
         let plan = Schedule {
             kinds: vec![MemberKind::Data; members + joins.sum::<usize>()],

@@ -25,6 +25,7 @@ mod features;
 mod files_kept;
 mod kv_linearizable;
 mod lock_exclusive;
+mod replicas_passive;
 mod service_alone;
 mod status_true;
 mod successor_serves;
@@ -39,6 +40,7 @@ pub use features::{LoginAttempt, OperationRemains, access_rules_hold, edited_fil
 pub use files_kept::{FinalMirroredDirContents, ReplicaContents, files_kept, lost_files};
 pub use kv_linearizable::kv_linearizable;
 pub use lock_exclusive::lock_exclusive;
+pub use replicas_passive::{SyncNamesSamples, replicas_passive};
 pub use service_alone::{Thaw, service_alone};
 pub use status_true::{HealthSample, Notification, Outage, notified, status_true, write_outages};
 pub use successor_serves::{ApplicationProbe, HostFault, successor_serves};
@@ -53,6 +55,7 @@ pub const CHECKERS: &[(&str, &str)] = &[
     ("same_rows", "the nodes agree on every row; replaces `kept_rows` with `lossy`"),
     ("kept_aside", "the lost rows are in the WAL preserved for salvage; only with `aside`"),
     ("declared_first", "the history recorded asynchronous commits before any lost row was written; with `lossy`"),
+    ("replicas_passive", "no replica was ever active or a synchronous standby; only with `replicas`"),
     ("within_bound", "after the active node was lost, writes resumed within the predicted time"),
     ("append_order", "the transactions of `lists` are serializable; not with `lossy`"),
     ("reads_in_order", "reads on each node see complete transactions in order and are monotonic; not with `lossy`"),

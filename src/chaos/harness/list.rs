@@ -139,7 +139,7 @@ fn as_text(machine: &MachineCapabilities) -> String {
 
 #[cfg(test)]
 mod tests {
-    use hasup_chaos_schedule::Schedule;
+    use hasup_chaos_schedule::{Schedule, hosts_needed};
 
     use super::*;
 
@@ -183,6 +183,7 @@ mod tests {
             include_str!("checkers/files_kept.rs"),
             include_str!("checkers/kv_linearizable.rs"),
             include_str!("checkers/lock_exclusive.rs"),
+            include_str!("checkers/replicas_passive.rs"),
             include_str!("checkers/service_alone.rs"),
             include_str!("checkers/successor_serves.rs"),
             include_str!("checkers/within_bound.rs"),
@@ -201,7 +202,9 @@ mod tests {
     #[test]
     fn manual_examples_are_valid_schedules() {
         let examples = MANUAL_PAGE.split("```chaos\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let examples: Vec<_> = examples.map(|text| Schedule::parse(text, &["n1", "n2", "n3"])).collect();
+        let hosts = ["n1", "n2", "n3", "n4"];
+        let parse = |text| Schedule::parse(text, &hosts[..hosts_needed(text).into()]);
+        let examples: Vec<_> = examples.map(parse).collect();
         assert!(examples.len() > 1 && examples.iter().all(Result::is_ok), "{examples:?}");
     }
 }

@@ -13,6 +13,7 @@ use hasup_base::sys::input::read_text;
 use hasup_base::types::BootTime;
 use hasup_chaos_schedule::features::Feature;
 use hasup_chaos_schedule::kinds::{MachineCapability, ScheduleStepKind};
+use hasup_chaos_schedule::layout::{Layout, ZoneSizes};
 use hasup_chaos_schedule::{
     AddressingMode, HOSTS_MAX, Schedule, ScheduleError, consul, hosts_needed, parse_schedule_duration,
     parse_write_interval, random,
@@ -31,6 +32,9 @@ use super::testbed::{Testbed, add_leftover_verdict, print_verdicts, scratch};
 use super::whole_millis;
 use crate::testbed::judge;
 
+/// The flags that exclude `--zones` and `--replicas`. A schedule file has statements for both instead.
+const FLAGS_WITHOUT_LAYOUT: [&str; 6] = ["schedule", "no_postgres", "consul", "consul_binary", "features", "obstacles"];
+
 /// Run a fault schedule against a test cluster and check the results
 #[derive(Debug, Clone, clap::Args)]
 #[command(group(clap::ArgGroup::new("what").required(true).args(["schedule", "seed"])))]
@@ -48,7 +52,7 @@ pub struct RunArgs {
     pub duration: Duration,
     /// Number of hosts, named n1, n2, …
     ///
-    /// The default is three, five with `--consul`, or as many as the schedule names.
+    /// The default is three, five with `--consul`, or as many as the schedule, `--zones` and `--replicas` need.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(HOSTS_MAX)))]
     pub hosts: Option<u8>,
     /// Directory for journals, logs and the report, created if missing
@@ -91,6 +95,14 @@ pub struct RunArgs {
     /// The faults are the `break` steps and a clock that is ahead. Each round takes up to two minutes.
     #[arg(long, requires = "seed", conflicts_with_all = ["schedule", "no_postgres", "consul", "consul_binary", "features"])]
     pub obstacles: bool,
+    /// Data nodes in each zone of the random schedule's cluster, such as 2+2+1
+    ///
+    /// The cluster gets `durability=two_zones`, and some faults hit a whole zone.
+    #[arg(long, value_name = "N+N…", conflicts_with_all = FLAGS_WITHOUT_LAYOUT)]
+    pub zones: Option<ZoneSizes>,
+    /// Number of replicas in the random schedule's cluster
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..i64::from(HOSTS_MAX)), conflicts_with_all = FLAGS_WITHOUT_LAYOUT)]
+    pub replicas: Option<u8>,
     /// The application to test together with the cluster
     #[command(flatten)]
     pub application: Application,
@@ -141,7 +153,11 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
     let text = text.map(|text| if asks_for_consul { format!("{text}\nconsul") } else { text });
     let is_consul = asks_for_consul || text.as_deref().is_some_and(consul::is_requested_by);
     let fewest_hosts = if is_consul { consul::DEFAULT_HOSTS } else { 0 };
-    let hosts = args.hosts.unwrap_or_else(|| hosts_needed(text.as_deref().unwrap_or_default()).max(fewest_hosts));
+    let layout = Layout { zones: args.zones, replicas: args.replicas.unwrap_or(0) };
+    let hosts = args.hosts.unwrap_or_else(|| text.as_deref().map_or(layout.hosts(), hosts_needed).max(fewest_hosts));
+    if let Some(problem) = layout.host_count_problem(hosts.into()) {
+        bail!(usage_error(format!("{problem}. Nothing was started")));
+    }
     let names = inventory.as_ref().map_or_else(|| host_names(hosts), |it| it.nodes.keys().cloned().collect());
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut schedule = match (&text, args.seed) {
@@ -157,7 +173,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
         (None, seed) if args.no_postgres => {
             random::schedule_without_postgres(seed.unwrap_or_default(), args.duration, &names)
         }
-        (None, seed) => random::schedule(seed.unwrap_or_default(), args.duration, &names),
+        (None, seed) => random::schedule_with_layout(seed.unwrap_or_default(), args.duration, &names, layout),
     };
     let programs = [&args.application.consul_binary, &args.application.node_binary];
     for program in programs.into_iter().flatten() {

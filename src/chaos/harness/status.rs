@@ -119,10 +119,12 @@ pub struct ClusterView {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct NodeView {
+    /// The member's id, which `synchronous_standby_names` uses.
+    pub id: u64,
     pub name: String,
     /// The node's state, as shown by `nodes list`.
     pub state: String,
-    /// `data`, or `witness` for a node that only votes.
+    /// `data`, `replica`, `delayed_replica`, or `witness` for a node that only votes.
     pub kind: String,
     /// The peer address, as `host:port`.
     pub address: String,
@@ -141,6 +143,22 @@ pub struct NodeView {
     /// Whether the reporting node has recently received a heartbeat from this member. `None` if it does not report
     /// this.
     pub is_reachable: Option<bool>,
+    /// The node from which a replica streams, if it does.
+    pub streams_from: Option<String>,
+}
+
+impl NodeView {
+    /// Returns whether the member only serves reads.
+    #[must_use]
+    pub fn is_replica(&self) -> bool {
+        matches!(self.kind.as_str(), "replica" | "delayed_replica")
+    }
+
+    /// Returns whether the member may confirm commits and take over.
+    #[must_use]
+    pub fn is_data_node(&self) -> bool {
+        self.kind != "witness" && !self.is_replica()
+    }
 }
 
 impl ObservedStatus {
@@ -152,7 +170,12 @@ impl ObservedStatus {
         serde_json::from_slice(json)
     }
 
-    /// Returns why this is not a healthy cluster of `size` data nodes, or `None` if it is.
+    /// Returns the number of members that may vote.
+    fn non_replica_count(&self) -> usize {
+        self.nodes.iter().filter(|node| !node.is_replica()).count()
+    }
+
+    /// Returns why this is not a healthy cluster of `size` members, or `None` if it is.
     #[must_use]
     pub fn health_problem(&self, size: usize) -> Option<String> {
         if !self.cluster.majority {
@@ -165,10 +188,11 @@ impl ObservedStatus {
         if self.raft_leader.is_none() {
             return Some("no Raft leader".to_owned());
         }
-        // With an even number of members, one stays a learner.
-        let mut learners = usize::from(size.is_multiple_of(2));
+        // With an even number of members that may vote, one stays a learner.
+        let mut learners = usize::from(self.non_replica_count().is_multiple_of(2));
         self.nodes.iter().find_map(|node| {
             let expected = match node.kind.as_str() {
+                _ if node.is_replica() => "standby",
                 _ if node.name == *active => "active",
                 "witness" => "witness",
                 _ => "standby",
@@ -178,6 +202,10 @@ impl ObservedStatus {
                 Some(format!("{name} is not heard"))
             } else if node.state != expected {
                 Some(format!("{name} is {}, not {expected}", node.state))
+            } else if node.is_replica() && node.raft != "learner" {
+                Some(format!("{name} is a replica, and no Raft learner"))
+            } else if node.is_replica() {
+                node.streams_from.is_none().then(|| format!("{name} does not stream"))
             } else if node.raft == "learner" && learners > 0 {
                 learners -= 1;
                 None
@@ -207,7 +235,7 @@ impl ObservedStatus {
             if is_standby && !self.cluster.no_database && self.postgres.is_streaming == Some(false) {
                 return Some(format!("{} does not stream", self.me));
             }
-            let leads_itself = size > 2 && self.active == self.raft_leader;
+            let leads_itself = self.non_replica_count() > 2 && self.active == self.raft_leader;
             leads_itself.then(|| "the active node leads Raft too, although a standby could".to_owned())
         })
     }
@@ -220,7 +248,13 @@ impl ObservedStatus {
         if let Some(AddressView { name, failure, .. }) = refused {
             return Some(format!("address {name} cannot lead to {} ({})", self.me, failure.as_deref().unwrap_or("?")));
         }
-        let role = if self.active.as_ref() == Some(&self.me) { "active" } else { "standby" };
+        let role = if self.active.as_ref() == Some(&self.me) {
+            "active"
+        } else if self.nodes.iter().any(|node| node.name == self.me && node.is_replica()) {
+            "replica"
+        } else {
+            "standby"
+        };
         let is_right = |it: &&ServiceView| {
             let is_wanted = it.runs == "everywhere" || it.runs == role;
             it.state == if is_wanted { "running" } else { "stopped" }
@@ -354,6 +388,22 @@ mod tests {
         assert_eq!(broken(|view| view.raft_leader = None), "no Raft leader");
         assert_eq!(broken(|view| view.cluster.majority = false), "no majority");
         assert_eq!(broken(|view| drop(view.nodes.pop())), "2 of 3 members");
+    }
+
+    #[test]
+    fn replica_must_stream_and_counts_as_no_voter() {
+        let reason = |change: fn(&mut Vec<NodeView>)| {
+            let replica = r#"{"name":"n4","kind":"replica","state":"standby","raft":"learner","streams_from":"n2"}"#;
+            let mut view = healthy_status();
+            view.nodes.push(serde_json::from_str(replica).unwrap());
+            change(&mut view.nodes);
+            view.unsettled_reason(4).unwrap_or_default()
+        };
+        assert_eq!(reason(|_| {}), "");
+        assert_eq!(reason(|nodes| nodes[2].raft = "learner".into()), "n3 has no vote");
+        assert_eq!(reason(|nodes| nodes[3].raft = "follower".into()), "n4 is a replica, and no Raft learner");
+        assert_eq!(reason(|nodes| nodes[3].state = "active".into()), "n4 is active, not standby");
+        assert_eq!(reason(|nodes| nodes[3].streams_from = None), "n4 does not stream");
     }
 
     #[test]

@@ -13,7 +13,10 @@ use anyhow::{Context, ensure};
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::BootTime;
 use hasup_chaos_schedule::kinds::{MachineCapability, ScheduleStepKind};
-use hasup_chaos_schedule::{AddressingMode, ChaosFault, FaultTarget, NodeProcess, Schedule, ScheduleStep};
+use hasup_chaos_schedule::layout::Layout;
+use hasup_chaos_schedule::{
+    AddressingMode, ChaosFault, FaultTarget, NodeProcess, Schedule, ScheduleStep, TWO_ZONES_OPTION,
+};
 use nix::sys::signal::Signal;
 use nix::unistd::chown;
 use tokio::process::Child;
@@ -21,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::consul::steps::OperationFailedError;
+use self::sync_names::SyncNamesObserver;
 use super::capabilities::MachineCapabilities;
 use super::hosts::{Host, LeftoverScanner, VirtualNetwork, maintain_real_time_priorities};
 use super::node::{DaemonSupervisor, NodeUnderTest, wait_until_settled};
@@ -50,6 +54,7 @@ mod ping;
 mod salvaged_wal;
 pub(crate) mod scratch;
 mod services;
+mod sync_names;
 mod workloads;
 
 pub(super) use judge::{add_leftover_verdict, print_verdicts};
@@ -69,6 +74,11 @@ pub(super) struct Testbed {
     machine: MachineCapabilities,
     nodes: Vec<Arc<NodeUnderTest>>,
     supervisors: Vec<DaemonSupervisor>,
+    layout: Layout,
+    /// The hosts that join as replicas, unless a recovery has made them data nodes.
+    replicas: BTreeSet<String>,
+    /// The observer of the synchronous standby sets, while the clients of a run with replicas are running.
+    sync_names: Option<SyncNamesObserver>,
     /// Background tasks that emulate systemd for as long as the hosts exist.
     _beside: JoinSet<()>,
     clients: Vec<Child>,
@@ -227,10 +237,18 @@ impl Testbed {
         let has_beacon = beacon.is_some();
         let has_front = has_beacon && matches!(schedule.addresses, AddressingMode::Ipv4 | AddressingMode::Names);
         let root_key = files::generate_hasup_root_shared_key()?;
+        let replicas: BTreeSet<String> =
+            schedule.layout.replicas_among(names).iter().map(|name| (*name).to_owned()).collect();
         let nodes = lab
             .hosts
             .iter()
-            .map(|host| {
+            .enumerate()
+            .map(|(index, host)| {
+                let mut settings = settings.clone();
+                settings.extend(schedule.layout.zone_of(index).map(|zone| ("zone".to_owned(), zone.into())));
+                if replicas.contains(&host.name) {
+                    settings.insert("mode".to_owned(), "replica".into());
+                }
                 let own = dir.join(&host.name);
                 // Each host has its own link to the binary, which an upgrade replaces.
                 let place = dir.join(format!("{}.hasup", host.name));
@@ -261,7 +279,7 @@ impl Testbed {
                         &dir,
                         &root_key,
                     )?,
-                    settings: settings.clone(),
+                    settings,
                 }))
             })
             .collect::<anyhow::Result<_>>()?;
@@ -272,6 +290,9 @@ impl Testbed {
             machine,
             nodes,
             supervisors: Vec::new(),
+            layout: schedule.layout.clone(),
+            replicas,
+            sync_names: None,
             _beside: beside,
             clients: Vec::new(),
             inserters: Vec::new(),
@@ -334,8 +355,13 @@ impl Testbed {
         let at_first = |node: &&Arc<NodeUnderTest>| schedule.form.is_empty() || schedule.form.contains(&node.name);
         let first: Vec<Arc<NodeUnderTest>> = self.nodes.iter().filter(at_first).map(Arc::clone).collect();
         form_cluster(&first, &schedule.start_options(), &self.dir, &mut self.supervisors, tell).await?;
+        if schedule.needs_two_zones() {
+            tell(&format!("hasup options set {TWO_ZONES_OPTION}"));
+            first[0].run_command(&["options", "set", TWO_ZONES_OPTION], HEALTHY_TIMEOUT).await?;
+        }
         if self.has_database {
-            self.way_in = Some(ClientConnectionInfo::fetch(&self.nodes, &self.dir).await?);
+            let way_in = self.way_in.insert(ClientConnectionInfo::fetch(&self.nodes, &self.dir).await?);
+            self.sync_names = (!self.replicas.is_empty()).then(|| SyncNamesObserver::start(way_in));
         }
         if let Some(idle) = services::wait_until_services_match_roles(self).await? {
             anyhow::bail!("before the first fault: {idle}");
@@ -565,7 +591,7 @@ impl Testbed {
     /// Resolves a step's target hosts, each with the hosts that it is to be partitioned from.
     async fn resolve_targets(&self, step: &ScheduleStep) -> anyhow::Result<Vec<(String, Vec<String>)>> {
         let mut hosts = self.victims(&step.target).await?;
-        if step.target == FaultTarget::All && step.fault.kind().targets_node() {
+        if matches!(step.target, FaultTarget::All | FaultTarget::ZoneOf(_)) && step.fault.kind().targets_node() {
             hosts.retain(|name| self.supervisor(name).is_ok());
         }
         if step.fault.is_cluster_wide() {
@@ -642,6 +668,14 @@ impl Testbed {
             FaultTarget::Last => one(self.last.clone(), "the last victim: no step had one"),
             FaultTarget::All => Ok(self.nodes.iter().map(|node| node.name.clone()).collect()),
             FaultTarget::Host(name) => Ok(vec![name.clone()]),
+            FaultTarget::ZoneOf(target) => {
+                let named = Box::pin(self.victims(target)).await?;
+                let hosts =
+                    || self.nodes.iter().enumerate().map(|(index, node)| (&node.name, self.layout.zone_of(index)));
+                let zones: BTreeSet<_> =
+                    hosts().filter(|(name, _)| named.contains(name)).map(|(_, zone)| zone).collect();
+                Ok(hosts().filter(|(_, zone)| zones.contains(zone)).map(|(name, _)| name.clone()).collect())
+            }
         }
     }
 }

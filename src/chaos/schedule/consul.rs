@@ -94,6 +94,8 @@ pub fn find_misfits(schedule: &Schedule) -> Vec<String> {
     let steps = schedule.steps.iter().filter(|step| !is_supported(&step.fault)).map(ToString::to_string);
     let statements = [
         ("form", !schedule.form.is_empty()),
+        ("zones", schedule.layout.zones.is_some()),
+        ("replicas", schedule.layout.replicas > 0),
         ("addresses ipv6", schedule.addresses == AddressingMode::Ipv6),
         ("addresses translated", schedule.addresses == AddressingMode::Translated),
         ("no-postgres", schedule.no_postgres),

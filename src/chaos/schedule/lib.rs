@@ -74,6 +74,15 @@
 //! end 20s
 //! ```
 //!
+//! A cluster can have [zones and replicas](layout):
+//!
+//! ```text
+//! zones 2+1                     # n1 and n2 are in one zone, and n3 in another; sets `durability=two_zones`
+//! replicas 1                    # the last host joins as a replica
+//! at 5s   crash zone:active     # every host in the zone of the active node
+//! end 20s
+//! ```
+//!
 //! A cluster without a database has no `cancel`, `insert`, `connections` or `break`, and only its daemon can be
 //! killed:
 //!
@@ -98,11 +107,13 @@ use std::time::Duration;
 use self::consul::AgentOperation;
 use self::features::{Feature, FeatureStep};
 use self::kinds::ScheduleStepKind;
+use self::layout::Layout;
 use self::link_fault::LinkFault;
 
 pub mod consul;
 pub mod features;
 pub mod kinds;
+pub mod layout;
 pub mod link_fault;
 mod parse;
 pub mod random;
@@ -117,6 +128,8 @@ pub const DETECTION_TIME_MAX: Duration = Duration::from_secs(60);
 /// The cluster option that effectively disables the rate limit on role changes in chaos runs.
 const ROLE_CHANGE_LIMIT_OPTION: (&str, &str) = ("role_changes_per_hour", "1000");
 const LEASE_OPTION: (&str, &str) = ("check_ttl_multiplier", "1");
+/// The cluster option of a run with zones. One node cannot commit in two zones, so it is set after the joins.
+pub const TWO_ZONES_OPTION: &str = "durability=two_zones";
 
 /// Converts a duration to milliseconds with one decimal place, for printing measurements.
 #[must_use]
@@ -139,6 +152,7 @@ pub const TARGET_KEYWORDS: &[(&str, &str)] = &[
     ("standbys", "every host that is up and not active"),
     ("down", "every host that lost power or was stopped, and has not booted since"),
     ("all", "every host; a fault that targets a node skips hosts without one"),
+    ("zone:active", "every host in the zone of the active node; any other host or keyword can follow `zone:`"),
 ];
 
 /// The schedule statements other than `at`, each with its syntax and help text.
@@ -149,6 +163,11 @@ pub const STATEMENTS: &[(&str, &str)] = &[
     ("steady TIME TIME", "exactly one node acknowledges writes, and no transaction fails"),
     ("option NAME=VALUE", "start the cluster with this option"),
     ("form HOST…", "form the cluster from these hosts; others can `join`"),
+    (
+        "zones NUMBER+NUMBER…",
+        "the data nodes in each zone; sets `durability=two_zones`, unless an `option` sets another",
+    ),
+    ("replicas NUMBER", "the last hosts join as replicas, and go to the zones in turn"),
     ("addresses ipv4|ipv6|names|translated", "how hosts address each other; default `ipv4`"),
     ("no-postgres", "start a cluster without a database; the responses of its service count as writes"),
     ("consul", "start three of Consul's servers, and a client agent on each further host"),
@@ -181,6 +200,8 @@ pub enum FaultTarget {
     All,
     /// The host with this name.
     Host(String),
+    /// Every host that shares a zone with a host of this target.
+    ZoneOf(Box<FaultTarget>),
 }
 
 /// The direction in which packets are dropped, relative to the target host.
@@ -352,6 +373,7 @@ impl fmt::Display for FaultTarget {
             Self::Down => "down",
             Self::All => "all",
             Self::Host(name) => name,
+            Self::ZoneOf(target) => return write!(f, "zone:{target}"),
         })
     }
 }
@@ -576,6 +598,8 @@ pub struct Schedule {
     pub options: Vec<String>,
     /// The cluster's initial hosts. Empty means all hosts.
     pub form: Vec<String>,
+    /// The cluster's zones and replicas.
+    pub layout: Layout,
     /// The kind of address by which hosts reach each other.
     pub addresses: AddressingMode,
     /// Whether the cluster is started with `--no-postgres`.
@@ -610,7 +634,15 @@ impl Schedule {
     pub fn start_options(&self) -> Vec<String> {
         let more = [ROLE_CHANGE_LIMIT_OPTION, LEASE_OPTION].into_iter().filter(|(name, _)| !self.sets_option(name));
         let more = more.map(|(name, value)| format!("{name}={value}"));
-        self.options.iter().cloned().chain(more).collect()
+        let is_deferred = |option: &&String| self.layout.zones.is_some() && *option == TWO_ZONES_OPTION;
+        self.options.iter().filter(|option| !is_deferred(option)).cloned().chain(more).collect()
+    }
+
+    /// Returns whether the run sets [`TWO_ZONES_OPTION`] once the cluster has formed.
+    #[must_use]
+    pub fn needs_two_zones(&self) -> bool {
+        let is_requested = self.options.iter().any(|option| option == TWO_ZONES_OPTION);
+        self.layout.zones.is_some() && (is_requested || !self.sets_option("durability"))
     }
 
     fn sets_option(&self, option: &str) -> bool {
@@ -653,12 +685,13 @@ impl Schedule {
     }
 }
 
-/// Returns the number of hosts that a schedule's text needs: the highest host number that it names, and at least three.
+/// Returns the number of hosts that a schedule's text needs: the highest host number that it names, and at least
+/// [those of its layout](Layout::hosts).
 #[must_use]
 pub fn hosts_needed(text: &str) -> u8 {
     let words = text.lines().filter_map(|line| line.split('#').next()).flat_map(str::split_whitespace);
     let named = words.filter_map(|word| word.strip_prefix('n')?.parse().ok()).filter(|number| *number <= HOSTS_MAX);
-    named.max().unwrap_or(3).max(3)
+    named.max().unwrap_or(0).max(Layout::declared_in(text).hosts())
 }
 
 impl fmt::Display for Schedule {
@@ -669,6 +702,12 @@ impl fmt::Display for Schedule {
         }
         if !self.form.is_empty() {
             writeln!(f, "form {}", self.form.join(" "))?;
+        }
+        if let Some(sizes) = &self.layout.zones {
+            writeln!(f, "zones {sizes}")?;
+        }
+        if self.layout.replicas > 0 {
+            writeln!(f, "replicas {}", self.layout.replicas)?;
         }
         match self.addresses {
             AddressingMode::Ipv4 => {}

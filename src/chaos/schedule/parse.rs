@@ -7,12 +7,13 @@ use hasup_base::types::text::{PROBLEMS_MAX, shorten};
 use hasup_base::types::units::{parse_duration, parse_size};
 
 use super::{
-    AddressingMode, Breakage, ChaosFault, DiskFault, ExpectationInterval, ExpectedWrites, FaultTarget, NodeProcess,
-    PacketDirection, STATEMENTS, Schedule, ScheduleError, ScheduleStep, TARGET_KEYWORDS, suggest,
+    AddressingMode, Breakage, ChaosFault, DiskFault, ExpectationInterval, ExpectedWrites, FaultTarget, HOSTS_MAX,
+    NodeProcess, PacketDirection, STATEMENTS, Schedule, ScheduleError, ScheduleStep, TARGET_KEYWORDS, suggest,
 };
 use crate::consul::{self, AgentOperation};
 use crate::features::{Feature, FeatureStep, LostObject, Operation};
 use crate::kinds::{FAULT_SPECS, FaultSpec, ScheduleStepKind};
+use crate::layout::{self, ZoneSizes};
 use crate::link_fault::LinkFault;
 
 /// Parses a schedule. Steps that no run could execute are errors unless `allows_ineffective_steps` is set.
@@ -56,6 +57,7 @@ pub(crate) fn parse_with_leniency(
         problems.extend(find_uses_of_database(&schedule));
     }
     problems.extend(consul::find_misfits(&schedule));
+    problems.extend(layout::find_misfits(&schedule, hosts.len()));
     if !allows_ineffective_steps {
         problems.extend(find_contradictions(&schedule));
     }
@@ -119,6 +121,14 @@ impl PartialSchedule {
                 }
                 schedule.form.extend(names.iter().map(|name| (*name).to_owned()));
             }
+            ["zones", sizes] => {
+                let parsed = sizes.parse::<ZoneSizes>().map_err(|error| format!("`{sizes}` is not a layout; {error}"));
+                schedule.layout.zones = Some(parsed?);
+            }
+            ["replicas", number] => match number.parse() {
+                Ok(number @ 1..HOSTS_MAX) => schedule.layout.replicas = number,
+                _ => return Err(format!("`{number}` is not a valid number of replicas; use 1 to {}", HOSTS_MAX - 1)),
+            },
             ["addresses", "ipv4"] => schedule.addresses = AddressingMode::Ipv4,
             ["addresses", "ipv6"] => schedule.addresses = AddressingMode::Ipv6,
             ["addresses", "names"] => schedule.addresses = AddressingMode::Names,
@@ -149,7 +159,11 @@ impl PartialSchedule {
 pub(crate) fn find_uses_of_database(schedule: &Schedule) -> Vec<String> {
     let steps = schedule.steps.iter().filter(|step| step.fault.needs_database()).map(ToString::to_string);
     let statements = [("lossy", schedule.lossy), ("aside", schedule.aside.is_some()), ("rewound", schedule.rewound)];
-    let statements = statements.into_iter().chain([("features", !schedule.features.is_empty())]);
+    let statements = statements.into_iter().chain([
+        ("features", !schedule.features.is_empty()),
+        ("zones", schedule.layout.zones.is_some()),
+        ("replicas", schedule.layout.replicas > 0),
+    ]);
     let statements = statements.filter(|(_, is_used)| *is_used).map(|(word, _)| word.to_owned());
     let message = |text| format!("`{text}` needs a database, and this cluster has none: remove it");
     steps.chain(statements).take(PROBLEMS_MAX).map(message).collect()
@@ -296,7 +310,10 @@ fn parse_step(at: Duration, words: &[&str], hosts: &[&str]) -> Result<ScheduleSt
         ScheduleStepKind::Part => {
             let [_, other] = *rest else { return Err(wrong()) };
             rest = &rest[..1];
-            ChaosFault::Part(parse_target(other, hosts)?)
+            match parse_target(other, hosts)? {
+                FaultTarget::ZoneOf(_) => return Err(format!("`{other}` is more than one host; use `split`")),
+                other => ChaosFault::Part(other),
+            }
         }
     };
     let is_cluster_wide = fault.is_cluster_wide();
@@ -335,6 +352,9 @@ fn parse_fault_kind<'a>(words: &'a [&'a str]) -> Result<(&'static FaultSpec, &'a
 }
 
 fn parse_target(word: &str, hosts: &[&str]) -> Result<FaultTarget, String> {
+    if let Some(member) = word.strip_prefix("zone:").filter(|member| !member.contains(':')) {
+        return Ok(FaultTarget::ZoneOf(Box::new(parse_target(member, hosts)?)));
+    }
     Ok(match word {
         "active" => FaultTarget::Active,
         "standby" => FaultTarget::Standby,
@@ -453,7 +473,7 @@ mod tests {
         let examples = page.split("```text").skip(1).filter_map(|rest| rest.split("```").next());
         let examples: Vec<String> = examples.map(|text| text.replace("//!", "")).collect();
         let schedules: Vec<Schedule> = examples.iter().map(|text| Schedule::parse(text, HOSTS).unwrap()).collect();
-        assert_eq!(schedules.iter().map(|schedule| schedule.steps.len()).collect::<Vec<_>>(), [33, 3, 1, 1, 1]);
+        assert_eq!(schedules.iter().map(|schedule| schedule.steps.len()).collect::<Vec<_>>(), [33, 3, 1, 1, 1, 1]);
         for schedule in schedules {
             assert_eq!(Schedule::parse(&schedule.to_string(), HOSTS), Ok(schedule), "printing and parsing round-trip");
         }
@@ -467,7 +487,7 @@ mod tests {
     #[test]
     fn every_target_keyword_parses() {
         for (word, _) in TARGET_KEYWORDS {
-            let schedule = Schedule::parse(&format!("at 1s cut {word}\nend 2s"), HOSTS).unwrap();
+            let schedule = Schedule::parse(&format!("zones 2+2\nat 1s cut {word}\nend 2s"), HOSTS).unwrap();
             assert_eq!(schedule.steps[0].target.to_string(), *word);
         }
     }

@@ -13,9 +13,11 @@ use super::link_fault::LinkFault;
 use super::{ChaosFault, DiskFault, FaultTarget, NodeProcess, PacketDirection, Schedule, ScheduleStep};
 
 mod features;
+mod layout;
 mod obstacles;
 
 pub use features::schedule_with_features;
+pub use layout::schedule_with_layout;
 pub use obstacles::schedule_with_obstacles;
 
 /// The fault-free period before the first fault, and between the last repair and the end of the schedule.

@@ -177,7 +177,7 @@ fn check_no_change_in_progress(situation: &DrillSafetyInput) -> ProblemAndAdvice
 
 fn check_standby_lag(situation: &DrillSafetyInput) -> ProblemAndAdvice {
     let view = &situation.view;
-    let is_standby = |node: &&NodeView| node.kind != "witness" && Some(&node.name) != view.active.as_ref();
+    let is_standby = |node: &&NodeView| node.is_data_node() && Some(&node.name) != view.active.as_ref();
     let behind = view.nodes.iter().filter(is_standby).find_map(|node| {
         let of_log = node.lag_bytes.map(|bytes| (bytes, "behind"));
         let of_replay =

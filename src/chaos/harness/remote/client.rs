@@ -61,7 +61,8 @@ impl LiveClusterTestClient {
             )?;
         let access =
             PostgresSessionConfig::new(&dsn.user, &dsn.database, password.as_deref(), dsn.ssl_mode, dsn.ca.as_deref())?;
-        let data = || view.nodes.iter().filter(|node| node.kind != "witness");
+        // A replica may lag without limit, so its rows cannot be awaited.
+        let data = || view.nodes.iter().filter(|node| node.is_data_node());
         let named = |name: &str, address: &str| format!("{name}={address}");
         let at: Vec<String> = data().map(|node| named(&node.name, &node.postgres_address)).collect();
         let apis: Vec<String> = view.nodes.iter().map(|node| named(&node.name, &node.api_address)).collect();

@@ -112,6 +112,8 @@ pub(crate) fn check_schedule_fits_existing_cluster(schedule: &Schedule) -> Resul
     let statement = match schedule {
         Schedule { options, .. } if !options.is_empty() => "option",
         Schedule { form, .. } if !form.is_empty() => "form",
+        Schedule { layout, .. } if layout.zones.is_some() => "zones",
+        Schedule { layout, .. } if layout.replicas > 0 => "replicas",
         Schedule { addresses: AddressingMode::Ipv6 | AddressingMode::Names | AddressingMode::Translated, .. } => {
             "addresses"
         }
@@ -313,9 +315,11 @@ impl InventoryChaosRun {
                 self.operator.status().await.unwrap_or_default()
             }
             // Avoid the status request, which a frozen node would block.
-            FaultTarget::Last | FaultTarget::Down | FaultTarget::All | FaultTarget::Host(_) => {
-                ObservedStatus::default()
-            }
+            FaultTarget::Last
+            | FaultTarget::Down
+            | FaultTarget::All
+            | FaultTarget::Host(_)
+            | FaultTarget::ZoneOf(_) => ObservedStatus::default(),
         };
         let standbys = || {
             let up = |name: &&String| !self.down.contains(*name) && Some(*name) != view.active.as_ref();
@@ -330,6 +334,7 @@ impl InventoryChaosRun {
             FaultTarget::Down => self.down.iter().cloned().collect(),
             FaultTarget::All => self.machines.keys().cloned().collect(),
             FaultTarget::Host(name) => vec![name.clone()],
+            FaultTarget::ZoneOf(_) => bail!("`{victim}` applies only to a cluster that the run creates"),
         };
         if found.is_empty() && *victim != FaultTarget::Down { bail!("nobody is {victim} now") } else { Ok(found) }
     }

@@ -120,8 +120,7 @@ pub(super) async fn check_files_kept(
     let files = |name: &str| testbed.network.host(name).map(|host| host.root().with_file_name("ns/mnt"));
     let source = files(&active).with_context(|| format!("no host {active}"))?;
     let mut is_compared = true;
-    for supervisor in &testbed.supervisors {
-        let name = &supervisor.node.name;
+    for name in mirroring_members(testbed) {
         let own = folder(name)?;
         let mut tree = ReplicaContents {
             is_equal: equal.contains(name),
@@ -144,6 +143,11 @@ pub(super) async fn check_files_kept(
     Ok((verdict, lost_files(journal, &found)))
 }
 
+/// Returns the names of the members that mirror files. A node that has joined as a replica mirrors none.
+fn mirroring_members(testbed: &Testbed) -> impl Iterator<Item = &String> {
+    testbed.supervisors.iter().map(|member| &member.node.name).filter(|name| !testbed.replicas.contains(*name))
+}
+
 /// Waits until every member's replica is in sync with the active node or the timeout expires. Returns the nodes that
 /// are in sync, including the active node.
 async fn wait_for_synced_replicas(testbed: &Testbed, active: &str) -> anyhow::Result<BTreeSet<String>> {
@@ -160,7 +164,7 @@ async fn wait_for_synced_replicas(testbed: &Testbed, active: &str) -> anyhow::Re
                     .filter(|copy| copy.name == DECLARED_NAME && copy.equal == Some(true))
                     .map(|copy| copy.node);
                 let equal: BTreeSet<String> = equal.chain([active.to_owned()]).collect();
-                if is_over || testbed.supervisors.iter().all(|member| equal.contains(&member.node.name)) {
+                if is_over || mirroring_members(testbed).all(|name| equal.contains(name)) {
                     return Ok(equal);
                 }
             }

@@ -228,6 +228,7 @@ async fn apply_and_record_step(
         }
         ChaosFault::Recover => {
             recover_as_single_node(testbed, name).await?;
+            testbed.replicas.remove(name);
             FaultEvidence::Alone { writes_after_ms: None }
         }
         ChaosFault::Rejoin => {

@@ -20,8 +20,8 @@ use crate::checkers::evidence::FaultEvidence;
 use crate::checkers::{
     InjectedFault, RowKeys, Thaw, UncheckedRoleMove, Verdict, address_follows, append_order, calm_role, declared_first,
     expected_lines, expected_writes, kept_aside, kept_rows, kv_linearizable, lock_exclusive, lost_rows,
-    one_active_endpoint, one_writer, reads_in_order, recovered, rewound, same_rows, service_alone, successor_serves,
-    unchecked_role_moves, unmoved, within_bound,
+    one_active_endpoint, one_writer, reads_in_order, recovered, replicas_passive, rewound, same_rows, service_alone,
+    successor_serves, unchecked_role_moves, unmoved, within_bound,
 };
 use crate::clients::client::NodeEndpoint;
 use crate::clients::rows;
@@ -89,6 +89,10 @@ pub(crate) async fn evaluate(
         verdicts.push(recovered(testbed.supervisors.len(), outcome.as_ref().err()));
     }
     verdicts.extend(check_expected_writes(testbed, schedule, &journal).filter(|_| error.is_none()));
+    if let Some(observer) = testbed.sync_names.take() {
+        let members = testbed.cluster_status().await.unwrap_or_default().nodes;
+        verdicts.push(replicas_passive(&journal, &testbed.replicas, &members, &observer.stop()));
+    }
     if schedule.unmoved {
         verdicts.push(unmoved(&journal));
     }
