@@ -170,7 +170,7 @@ mod tests {
             ("at 1s crash zone:active", "needs zones"),
             ("at 1s split n1 zone:n2", "needs zones"),
             ("zones 2+1\nat 1s crash zone:zone:n1", "is not a host"),
-            ("zones 2+1\nat 1s part n1 zone:n3", "use `split`"),
+            ("zones 2+1\nat 1s part zone:n1 zone:n3", "use `split`"),
             ("zones 2+1\nno-postgres", "needs a database"),
             ("replicas 1\nconsul", "Consul's agents"),
             ("replicas 1\nfeatures pool", "cannot be combined"),
