@@ -335,28 +335,6 @@ class Playbook(unittest.TestCase):
         active.run("date +%N >/srv/uploads/file")
         wait_for("the replicas", lambda: len({host.output("cat /srv/uploads/file") for host in hosts}) == 1, TIMEOUT)
 
-    def test_replica_joins_last_and_counts_as_no_voter(self):
-        with Network("trixie") as network:
-            site = Site(network)
-            db1, db2, _ = site.hosts
-            site.host_variables = {
-                "db1": {"hasup_zone": "a"},
-                "db2": {"hasup_zone": "a", "hasup_replica": True},
-                "db3": {"hasup_zone": "b"},
-            }
-            site.variables["hasup_options"]["durability"] = "two_zones"
-            site.play()
-            status = db1.status()
-            nodes = [(node["name"], node["kind"], node["zone"]) for node in sorted(status["nodes"], key=lambda it: it["id"])]
-            self.assertEqual(nodes, [("db1", "data", "a"), ("db3", "data", "b"), ("db2", "replica", "a")])
-            self.assertEqual(status["cluster"]["durability"], "two_zones")
-            site.assert_unchanged()
-
-            db2.power_off()
-            site.host_variables["db3"]["hasup_zone"] = "c"
-            site.play("--limit '!db2'")
-            wait_for("the new zone", lambda: "c" in [node["zone"] for node in db1.status()["nodes"]], TIMEOUT)
-
     def test_no_second_cluster_is_started(self):
         with Network("trixie") as network:
             site = Site(network)
@@ -449,3 +427,28 @@ class Playbook(unittest.TestCase):
                 writer.wait_for_write()
             writer.assert_nothing_lost()
             site.assert_unchanged()
+
+
+@unittest.skipUnless(shutil.which("ansible-playbook"), "Ansible is not installed; run scripts/setup full")
+class Replicas(unittest.TestCase):
+    def test_replica_joins_last_and_counts_as_no_voter(self):
+        with Network("trixie") as network:
+            site = Site(network)
+            db1, db2, _ = site.hosts
+            site.host_variables = {
+                "db1": {"hasup_zone": "a"},
+                "db2": {"hasup_zone": "a", "hasup_replica": True},
+                "db3": {"hasup_zone": "b"},
+            }
+            site.variables["hasup_options"]["durability"] = "two_zones"
+            site.play()
+            status = db1.status()
+            nodes = [(node["name"], node["kind"], node["zone"]) for node in sorted(status["nodes"], key=lambda it: it["id"])]
+            self.assertEqual(nodes, [("db1", "data", "a"), ("db3", "data", "b"), ("db2", "replica", "a")])
+            self.assertEqual(status["cluster"]["durability"], "two_zones")
+            site.assert_unchanged()
+
+            db2.power_off()
+            site.host_variables["db3"]["hasup_zone"] = "c"
+            site.play("--limit '!db2'")
+            wait_for("the new zone", lambda: "c" in [node["zone"] for node in db1.status()["nodes"]], TIMEOUT)
