@@ -757,7 +757,7 @@ impl StepExecutor {
         self.record_outside_promotion()?;
         self.cluster_settings.update_sizing().await;
         let mut spec = required_settings::prepare_start(&self.database.postgres, None, &members).await?;
-        spec.args.extend(self.database.delay.apply(&self.cluster)?);
+        spec.args.extend(self.database.delay.prepare_start(&self.cluster)?);
         self.database.timeline_limit.reset()?;
         let promoted = self.cluster.store.state().assignment.as_ref().map(|record| record.value.promoted);
         let may_end_again = !has_reached_target && self.database.startup.diagnose_and_record_previous_exit(promoted);

@@ -60,6 +60,8 @@ pub(crate) struct DelayedReplay {
     observed: Mutex<Observed>,
     /// The runs of PostgreSQL that have reached the order's target, each identified by its start in the server log.
     runs_to_target: Mutex<BTreeSet<u64>>,
+    /// The order at this daemon's last start of PostgreSQL.
+    started_under: Mutex<Option<ReplayOrder>>,
     order_changed: Notify,
 }
 
@@ -73,6 +75,7 @@ impl DelayedReplay {
             saved: Mutex::new(saved),
             observed: Mutex::default(),
             runs_to_target: Mutex::default(),
+            started_under: Mutex::default(),
             order_changed: Notify::new(),
         }
     }
@@ -129,14 +132,21 @@ impl DelayedReplay {
         }
     }
 
-    /// Writes the delay that the order calls for, and returns the further arguments for a start of PostgreSQL.
-    pub(crate) fn apply(&self, cluster: &Cluster) -> Result<Vec<String>, PgError> {
+    /// Prepares a start of PostgreSQL, and returns its further arguments.
+    pub(crate) fn prepare_start(&self, cluster: &Cluster) -> Result<Vec<String>, PgError> {
+        let order = self.apply(cluster)?;
+        *self.started_under.lock() = order;
+        Ok(target_of(order).map(replay_delay::target_args).unwrap_or_default())
+    }
+
+    /// Writes the delay that the order calls for, and returns that order.
+    fn apply(&self, cluster: &Cluster) -> Result<Option<ReplayOrder>, PgError> {
         let saved = self.saved.lock();
         let order = order_of(*saved, cluster);
         if *saved != Ok(None) {
             replay_delay::set_delay(&self.postgres, delay_for(order, cluster))?;
         }
-        Ok(target_of(order).map(replay_delay::target_args).unwrap_or_default())
+        Ok(order)
     }
 
     /// Returns the time of the last replayed commit that this daemon has seen.
@@ -194,9 +204,7 @@ impl DelayedReplay {
             tracing::warn!("this delayed replica has no setting `delay`, so it uses the greatest one");
         }
         loop {
-            if let Some(point) = this.observe().await
-                && let Err(error) = this.enforce(&point, &cluster, &database, &guard).await
-            {
+            if let Err(error) = this.enforce(&cluster, &database, &guard).await {
                 tracing::warn!(error = %format_error_chain(&error), "could not apply the replica's delay, retrying");
             }
             tokio::select! {
@@ -206,22 +214,22 @@ impl DelayedReplay {
         }
     }
 
-    async fn enforce(
-        &self,
-        point: &ReplayPoint,
-        cluster: &Cluster,
-        database: &LocalDatabase,
-        guard: &GuardLink,
-    ) -> Result<(), PgError> {
-        let order = self.order(cluster);
-        if !point.has_target(target_of(order)) {
+    async fn enforce(&self, cluster: &Cluster, database: &LocalDatabase, guard: &GuardLink) -> Result<(), PgError> {
+        let (point, order) = (self.observe().await, self.order(cluster));
+        let has_wrong_target = match &point {
+            Some(point) => !point.has_target(target_of(order)),
+            // It may accept no connections until it has advanced.
+            None => guard.postgres_process().is_some() && target_of(*self.started_under.lock()) != target_of(order),
+        };
+
+        if has_wrong_target {
             // During a cluster pause, PostgreSQL would stay stopped.
             if cluster.store.state().goals.pause.is_none() {
                 stop_postgres(database, guard, StopMode::Fast { limit: STANDBY_STOP_TIMEOUT }).await;
             }
         } else if order.is_none() && is_new_copy_streaming(cluster) {
             self.set_order(cluster, ReplayOrder::Resume)?;
-        } else if target_of(order).is_none() && point.delay() != delay_for(order, cluster) {
+        } else if target_of(order).is_none() && point.is_some_and(|point| point.delay() != delay_for(order, cluster)) {
             self.apply(cluster)?;
         }
         Ok(())

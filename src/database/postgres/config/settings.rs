@@ -689,6 +689,7 @@ mod tests {
     #[test]
     fn quotes_and_backslashes_survive_both_files() {
         let dynamic = DynamicSettings {
+            apply_delay_ms: 14_400_000,
             primary_conninfo: r"host='it\'s'".to_owned(),
             primary_slot_name: "hasup_s2".to_owned(),
             sync_names: String::new(),
