@@ -12,7 +12,7 @@ use hasup_ha::view::PostgresJob;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::SslPaths;
-use hasup_postgres::basebackup::restored::is_first_copy;
+use hasup_postgres::basebackup::restored::{install_copy, is_first_copy};
 use hasup_postgres::basebackup::{BaseBackup, is_checksum_failure, is_interruption};
 use hasup_postgres::layout::exists;
 use hasup_postgres::requirements::DatabaseRequirements;
@@ -91,7 +91,7 @@ impl BaseBackupClient {
         tracing::info!(backup = label, "restoring the database from the backups");
         let restored = async {
             let pgdata = first_copy::restore(&self.backup, &label, active, timeline).await.map_err(|it| it.message)?;
-            let installed = source.install_restored(postgres.programs(), postgres.layout(), &pgdata).await;
+            let installed = install_copy(&source, postgres.programs(), postgres.layout(), &pgdata).await;
             installed.map_err(|error| format_error_chain(&error))
         };
         let restored = restored.await;

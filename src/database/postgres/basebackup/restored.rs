@@ -44,38 +44,36 @@ fn is_outside_wal(entry: &SourceEntry) -> bool {
     !(is_in_directory && (top.starts_with("pg_") || ["base", "global"].contains(&top)))
 }
 
-impl BaseBackup {
-    /// Installs the stopped standby `restored`, which is at the path from [`prepare_staging_dir`]. Only the files that
-    /// are not in the WAL come from the source, so that they are as current as in a base backup.
-    ///
-    /// # Errors
-    /// The source or the disk fails. Take a base backup then.
-    pub async fn install_restored(
-        &self,
-        programs: &PostgresPrograms,
-        layout: &PostgresLayout,
-        restored: &Path,
-    ) -> Result<(), PgError> {
-        let lock = Arc::new(lock_copy(layout).await?);
-        let data = layout.new_data_staging_dir().data();
-        fs::rename(restored, &data).map_err(file_error("move", restored))?;
+/// Installs the stopped standby `restored`, which is at the path from [`prepare_staging_dir`]. Only the files that
+/// are not in the WAL come from the source of `backup`, so that they are as current as in a base backup.
+///
+/// # Errors
+/// The source or the disk fails. Take a base backup then.
+pub async fn install_copy(
+    backup: &BaseBackup,
+    programs: &PostgresPrograms,
+    layout: &PostgresLayout,
+    restored: &Path,
+) -> Result<(), PgError> {
+    let lock = Arc::new(lock_copy(layout).await?);
+    let data = layout.new_data_staging_dir().data();
+    fs::rename(restored, &data).map_err(file_error("move", restored))?;
 
-        let mut files = BackupSourceConnection::connect(self).await?;
-        let fetcher = BackupResumer { backup: self, major: programs.major, layout, lock: &lock };
-        for entry in entries_to_back_up(files.list().await?).into_iter().filter(is_outside_wal) {
-            let path = data.join(&entry.path);
-            layout.make_dir(if entry.is_dir { &path } else { path.parent().unwrap_or(&data) })?;
-            // A larger file is no configuration, but for example an old log.
-            if !entry.is_dir && entry.size < MAX_CHUNK_BYTES {
-                remove_file(&path)?;
-                fetcher.fetch_small_file(&mut files, &entry.path).await?;
-            }
+    let mut files = BackupSourceConnection::connect(backup).await?;
+    let fetcher = BackupResumer { backup, major: programs.major, layout, lock: &lock };
+    for entry in entries_to_back_up(files.list().await?).into_iter().filter(is_outside_wal) {
+        let path = data.join(&entry.path);
+        layout.make_dir(if entry.is_dir { &path } else { path.parent().unwrap_or(&data) })?;
+        // A larger file is no configuration, but for example an old log.
+        if !entry.is_dir && entry.size < MAX_CHUNK_BYTES {
+            remove_file(&path)?;
+            fetcher.fetch_small_file(&mut files, &entry.path).await?;
         }
-
-        finish_copy(layout)?;
-        write_journal(layout, &BackupJournalStep::Copied)?;
-        install::install_backup(layout, PgStagingDir::remove)
     }
+
+    finish_copy(layout)?;
+    write_journal(layout, &BackupJournalStep::Copied)?;
+    install::install_backup(layout, PgStagingDir::remove)
 }
 
 #[cfg(test)]
