@@ -46,7 +46,7 @@ fn node_follows_its_mode_until_an_operator_overrides_it() {
     one.try_start(&["start", "--mode", "standby"])
         .assert_fails(1, &["the first node of a cluster becomes active", "Nothing"]);
     one.try_start(&["start", "--mode", "leader"])
-        .assert_fails(2, &["auto, master, standby, hot_standby, hot_backup or witness"]);
+        .assert_fails(2, &["auto, master, standby, hot_standby, hot_backup, witness or replica"]);
     one.try_start(&["start", "--mode", "master", "--witness"]).assert_fails(2, &["contradicts witness = true"]);
     let started = one.start(&[["--mode", "Auto"], TOLERANT_LEASE].concat());
     let token = started["join_token"].as_str().unwrap();

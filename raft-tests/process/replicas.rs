@@ -253,13 +253,11 @@ fn replica_gets_reads_keeps_no_wal_back_and_is_reported_while_it_does_not_stream
     let startup = replica.sql("select pid from pg_stat_activity where backend_type = 'startup'").parse().unwrap();
     send_signal([startup], Signal::SIGSTOP);
     replica.sql("select pg_terminate_backend(pid) from pg_stat_wal_receiver");
-    let check =
-        wait_for_check(&nodes[0], "the idle replica", |check| check.out.contains("n4 (replica) does not stream"));
-    assert_eq!(
-        (check.code, replica.sql("select count(*) from pg_stat_wal_receiver where status = 'streaming'")),
-        (Some(1), "0".into()),
-        "{check:?}"
-    );
+    let status =
+        nodes[0].wait_for_status("the idle replica", |it| problem_with_code(it, "standby_not_streaming").is_some());
+    assert_eq!(status_of(&status, &replica)["streams_from"], Value::Null);
+    assert_eq!(replica.sql("select count(*) from pg_stat_wal_receiver where status = 'streaming'"), "0");
+    wait_for_check(&nodes[0], "a warning only", |check| check.code == Some(1) && check.out.contains("n4"));
     send_signal([startup], Signal::SIGCONT);
     assert_replicates(&nodes[0], &replica, 3);
     wait_until_ok(&nodes[0]);

@@ -122,6 +122,7 @@ pub fn unmodelled_statements(file: &File) -> Vec<String> {
         no_postgres,
         consul,
         features,
+        layout,
     } = file;
     let lacking = steps.iter().filter(|step| !is_modelled(&step.fault)).map(|step| step.fault.kind().spec().keyword);
     let lacking: BTreeSet<&str> = lacking.collect();
@@ -129,6 +130,9 @@ pub fn unmodelled_statements(file: &File) -> Vec<String> {
         lacking.iter().map(|word| format!("`{word}`: the simulator does not model it")).collect();
     if !features.is_empty() {
         left_out.push("`features`: the simulator does not model them".to_owned());
+    }
+    if layout.zones.is_some() || layout.replicas > 0 {
+        left_out.push("`zones` and `replicas`: a schedule file is simulated without them".to_owned());
     }
     if *no_postgres {
         left_out.push("`no-postgres`: a schedule file is simulated with a database".to_owned());

@@ -598,7 +598,7 @@ port = 6432
             r#"hasup.toml:19: log.level = "loud" is not a log level: use error, warn, info, debug, trace, or a filter like info,hasup::node=debug"#,
             r#"hasup.toml:20: log.format = "xml" is not a log format: use "text" or "json""#,
             r#"hasup.toml:23: balancer.user = "proxy" has no password: set balancer.password_file too"#,
-            r#"hasup.toml:25: relay = {…} is not a setting: remove it"#,
+            r#"hasup.toml:25: relay = {…} is not a setting: did you mean `delay`? If not, remove it"#,
             r#"HASUP_RUN_DIR: run_dir = "run" is a relative path: use an absolute path"#,
             r#"--peer-port: peer.port = "high" is not valid: use a whole number from 1 to 65535"#,
         ];
