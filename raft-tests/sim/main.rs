@@ -100,6 +100,7 @@ const ORDER: [&str; 37] = [
     "major_upgrades",
     "lost_standbys",
     "zones",
+    "replicas",
     "obstacles",
     "placement",
     "regressions",
