@@ -66,7 +66,7 @@ use crate::run::BatchReport;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink};
 
 /// The simulator's modules in dependency order: each may import only those before it.
-const ORDER: [&str; 37] = [
+const ORDER: [&str; 38] = [
     "rng",
     "clock",
     "disk",
@@ -100,10 +100,10 @@ const ORDER: [&str; 37] = [
     "major_upgrades",
     "lost_standbys",
     "zones",
-    "replicas",
     "obstacles",
     "placement",
     "regressions",
+    "replicas",
     "mutations",
 ];
 
