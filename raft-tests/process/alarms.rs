@@ -146,9 +146,9 @@ fn wraparound_is_a_warning_and_then_critical_until_vacuum_repairs_it() {
 
     let findings =
         ["99% of its transaction IDs", "database \"shop\"", "public.broken, on which VACUUM fails (invalid page"];
-    wait_for_check(&node, "the warning", |checked| {
-        checked.code == Some(1) && findings.iter().all(|finding| checked.out.contains(finding))
-    });
+    wait_for_check(&node, "the warning", |checked| findings.iter().all(|finding| checked.out.contains(finding)));
+    // The exit status does not show the severity, as the invalid page is soon a critical problem of its own.
+    assert_eq!(problem_with_code(&node.json(&["status"]), "wraparound").unwrap()["severity"], "warning");
     assert_eq!(error_in_shop(write), None);
 
     error_in_shop("do $$ begin for i in 1..5000 loop perform txid_current(); commit; end loop; end $$").unwrap();
