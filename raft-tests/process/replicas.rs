@@ -79,6 +79,12 @@ fn copied_at(node: &TestNode) -> SystemTime {
     fs::metadata(node.data_dir().join("pgdata/PG_VERSION")).unwrap().modified().unwrap()
 }
 
+/// Ends the WAL receiver of `node`, which `pg_terminate_backend` cannot.
+fn end_wal_receiver(node: &TestNode) {
+    let pids = node.sql("select pid from pg_stat_wal_receiver");
+    send_signal(pids.lines().map(|pid| pid.parse().unwrap()), Signal::SIGTERM);
+}
+
 fn wait_until_ok(node: &TestNode) {
     wait_for_check(node, "no problem", |check| check.code == Some(0));
 }
@@ -252,7 +258,7 @@ fn replica_gets_reads_keeps_no_wal_back_and_is_reported_while_it_does_not_stream
     // Only this process starts a new WAL receiver.
     let startup = replica.sql("select pid from pg_stat_activity where backend_type = 'startup'").parse().unwrap();
     send_signal([startup], Signal::SIGSTOP);
-    replica.sql("select pg_terminate_backend(pid) from pg_stat_wal_receiver");
+    end_wal_receiver(&replica);
     let status =
         nodes[0].wait_for_status("the idle replica", |it| problem_with_code(it, "standby_not_streaming").is_some());
     assert_eq!(status_of(&status, &replica)["streams_from"], Value::Null);
@@ -291,7 +297,7 @@ fn replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade()
     active().json(&["postgres", "restart"]);
     assert_eq!(replica.sql("show max_connections"), "123");
     active().json(&["secret", "rotate", "--yes"]);
-    replica.sql("select pg_terminate_backend(pid) from pg_stat_wal_receiver");
+    end_wal_receiver(&replica);
     assert_replicates(active(), &replica, 1);
     wait_until_ok(active());
 
