@@ -87,8 +87,7 @@ def postgres_dir(path: Path) -> Path:
 class Node:
     """A hasup node on its own loopback address, or at `host` in the network namespace that the command `inside` enters."""
 
-    def __init__(self, root: Path, number: int, host: str = "", inside: Sequence[str] = (), program: str = HASUP) -> None:
-        self.program = program
+    def __init__(self, root: Path, number: int, host: str = "", inside: Sequence[str] = ()) -> None:
         self.name, self.host, self.dir = f"n{number}", host or f"127.50.0.{number}", root / f"n{number}"
         self.inside, port = inside, 5432 if inside else 5500 + number
         self.dir.mkdir(mode=0o755, exist_ok=True)
@@ -101,7 +100,7 @@ class Node:
         self.daemon: subprocess.Popen[bytes] | None = None
 
     def words(self, *words: object) -> list[str]:
-        return [*self.inside, self.program, "--config", str(self.dir / "node.toml"), *map(str, words)]
+        return [*self.inside, HASUP, "--config", str(self.dir / "node.toml"), *map(str, words)]
 
     def json(self, *words: object) -> Any:
         return json.loads(run(*self.words("--json", *words)))
@@ -141,11 +140,11 @@ def form(nodes: list[Node]) -> None:
 
 
 @contextlib.contextmanager
-def cluster(size: int, program: str = HASUP, first: int = 1) -> Iterator[tuple[Path, list[Node]]]:
+def cluster(size: int) -> Iterator[tuple[Path, list[Node]]]:
     with tempfile.TemporaryDirectory(prefix="hasup-fig.", dir="/var/tmp") as name:
         root = Path(name)
         root.chmod(0o755)
-        nodes = [Node(root, number, program=program) for number in range(first, first + size)]
+        nodes = [Node(root, number) for number in range(1, size + 1)]
         try:
             form(nodes)
             yield root, nodes

@@ -104,12 +104,15 @@ impl TestNode {
 
     /// Creates three stopped nodes at 127.0.`subnet`.1 to 3, where no other test has nodes. They need IPv4.
     pub(crate) fn three_in_subnet(subnet: u8) -> [Self; 3] {
-        [1, 2, 3].map(|number| {
-            let mut node = Self::new(number);
-            node.host = format!("127.0.{subnet}.{number}");
-            node.ports = free_ports(&node.host);
-            node
-        })
+        [1, 2, 3].map(|number| Self::in_subnet(subnet, number))
+    }
+
+    /// Creates a stopped node at 127.0.`subnet`.`number`.
+    pub(crate) fn in_subnet(subnet: u8, number: u8) -> Self {
+        let mut node = Self::new(number);
+        node.host = format!("127.0.{subnet}.{number}");
+        node.ports = free_ports(&node.host);
+        node
     }
 
     /// Returns a clone of this node and all its files, at 127.0.0.`number`. This node must be stopped, and the clone is

@@ -16,20 +16,13 @@ use crate::access_rules::probe;
 use crate::backup::{backup_skip_reason, enable_backups, format_time, now_ms, wait_until_restorable};
 use crate::major_upgrade::Versions;
 use crate::node::{
-    CommandOutput, TOLERANT_LEASE, TestNode, find_active, form_cluster, free_ports, postgres_bin_dir,
-    problem_with_code, subnet_skip_reason, wait_for_check,
+    CommandOutput, TOLERANT_LEASE, TestNode, find_active, form_cluster, postgres_bin_dir, problem_with_code,
+    subnet_skip_reason, wait_for_check,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const SYNC_STANDBYS: &str = "select count(*) from pg_stat_replication where sync_state = 'quorum'";
 const HAS_REPLICA: &str = "select count(*) > 0 from pg_stat_replication where application_name like 'hasup_replica%'";
-
-fn node_in_subnet(subnet: u8, number: u8) -> TestNode {
-    let mut node = TestNode::new(number);
-    node.host = format!("127.0.{subnet}.{number}");
-    node.ports = free_ports(&node.host);
-    node
-}
 
 fn join_replica(replica: &mut TestNode, member: &TestNode, flags: &[&str]) {
     let token = member.json(&["token", "create"]);
@@ -40,7 +33,7 @@ fn join_replica(replica: &mut TestNode, member: &TestNode, flags: &[&str]) {
 fn start_with_replica(subnet: u8) -> ([TestNode; 3], TestNode) {
     let nodes = form_cluster(TestNode::three_in_subnet(subnet), &TOLERANT_LEASE);
     nodes[0].sql("create table orders (id int)");
-    let mut replica = node_in_subnet(subnet, 4);
+    let mut replica = TestNode::in_subnet(subnet, 4);
     join_replica(&mut replica, &nodes[0], &[]);
     (nodes, replica)
 }
@@ -286,7 +279,7 @@ fn replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade()
     }
     let _slot = acquire_test_slot();
     let nodes = TestNode::three_in_subnet(185);
-    let mut replica = node_in_subnet(185, 4);
+    let mut replica = TestNode::in_subnet(185, 4);
     nodes.iter().chain([&replica]).for_each(|node| versions.install_on(node));
     let nodes = form_cluster(nodes, &["--options", "check_ttl_multiplier=5"]);
     nodes[0].sql("create table orders (id int)");
@@ -396,6 +389,8 @@ fn delayed_replica_is_not_promoted_by_an_advance_and_keeps_a_dropped_database() 
         one.sql("checkpoint; create table marker (); checkpoint");
         format_time(now_ms())
     });
+    // The search for the drop must skip segments.
+    (0..5).for_each(|_| drop(one.sql("select txid_current(), pg_switch_wal()")));
     let before_drop = format_time(now_ms());
     sleep(Duration::from_millis(10));
     one.sql("drop database shop");
@@ -404,6 +399,9 @@ fn delayed_replica_is_not_promoted_by_an_advance_and_keeps_a_dropped_database() 
     one.json(&["nodes", "hold", &replica.name]);
     one.json(&["restore", "--from-replica", &replica.name, "--at", &before_drop, "--database", "shop", "--as", "back"]);
     assert_eq!(one.sql_in("back", "select count(*) from items"), "1");
+
+    one.hasup(&["nodes", "advance", &replica.name, "--to", &before_drop]).assert_fails(3, &["DROP DATABASE"]);
+    assert_eq!(replica.sql_in("shop", "select count(*) from items"), "1");
 
     one.hasup(&["nodes", "advance", &replica.name, "--to", &during]).assert_fails(4, &["does not accept connections"]);
     one.json(&["nodes", "advance", &replica.name, "--to", "now"]);
@@ -421,6 +419,46 @@ fn delayed_replica_is_not_promoted_by_an_advance_and_keeps_a_dropped_database() 
 
 #[test]
 #[ignore = "full"]
+fn order_that_a_delayed_replica_does_not_follow_is_not_reported_as_followed() {
+    let _slot = acquire_test_slot();
+    let [mut one, mut replica] = [1, 2].map(TestNode::new);
+    one.start(&[]);
+    join_delayed(&mut replica, &one, 3600);
+    let wait_for_hold = |is_held: bool| {
+        sleep(Duration::from_secs(2));
+        replica.wait_for_status("the hold", |status| status_of(status, &replica)["delay"]["is_held"] == is_held);
+    };
+    let hold = ["nodes", "hold", &replica.name];
+
+    // The file with the delay cannot be replaced.
+    let settings = replica.data_dir().join("postgres/dynamic.conf");
+    let aside = settings.with_extension("aside");
+    fs::rename(&settings, &aside).and_then(|()| fs::create_dir(&settings)).unwrap();
+    one.hasup(&hold).assert_fails(4, &["may not follow this order"]);
+    wait_for_hold(false);
+    fs::remove_dir(&settings).and_then(|()| fs::rename(&aside, &settings)).unwrap();
+
+    // An advance ends only at a later commit, which cannot arrive.
+    let sender = one.sql("select pid from pg_stat_replication").parse().unwrap();
+    let postmaster = fs::read_to_string(one.data_dir().join("pgdata/postmaster.pid")).unwrap();
+    let frozen = [sender, postmaster.lines().next().unwrap().parse().unwrap()];
+    send_signal(frozen, Signal::SIGSTOP);
+    scope(|threads| {
+        let advance = threads.spawn(|| one.hasup(&["nodes", "advance", &replica.name, "--to", "now"]));
+        wait_for_result(&replica, "current_setting('recovery_target_time') <> ''", "true");
+        one.json(&hold);
+        advance.join().unwrap().assert_fails(3, &["has replaced this one"]);
+    });
+    send_signal(frozen, Signal::SIGCONT);
+    wait_for_hold(true);
+
+    replica.sql("alter system set recovery_min_apply_delay = 0");
+    replica.sql("select pg_reload_conf()");
+    wait_for_hold(false);
+}
+
+#[test]
+#[ignore = "full"]
 fn delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover() {
     if let Some(why) = subnet_skip_reason() {
         return skip("delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover", &why);
@@ -428,7 +466,7 @@ fn delayed_replica_keeps_its_delay_and_its_hold_through_restarts_and_a_failover(
     let _slot = acquire_test_slot();
     let mut nodes = form_cluster(TestNode::three_in_subnet(186), &TOLERANT_LEASE);
     nodes[0].sql("create table orders (id int)");
-    let mut replica = node_in_subnet(186, 4);
+    let mut replica = TestNode::in_subnet(186, 4);
     join_delayed(&mut replica, &nodes[0], 15);
     let first_copy = copied_at(&replica);
     let assert_delayed = |active: &TestNode, replica: &TestNode, id| {
@@ -496,7 +534,7 @@ fn delayed_replica_stays_behind_in_an_in_place_restore_and_a_major_upgrade_until
     }
     let _slot = acquire_test_slot();
     let nodes = TestNode::three_in_subnet(187);
-    let mut replica = node_in_subnet(187, 4);
+    let mut replica = TestNode::in_subnet(187, 4);
     nodes.iter().chain([&replica]).for_each(|node| versions.install_on(node));
     let nodes = form_cluster(nodes, &["--options", "check_ttl_multiplier=5"]);
     let active = || &nodes[find_active(&nodes)];

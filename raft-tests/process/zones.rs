@@ -1,14 +1,18 @@
-//! Tests of zones and `durability=two_zones` on real nodes. `raft-tests/sim/zones.rs` covers the other layouts.
+//! Tests of zones and `durability=two_zones` on real nodes. `raft-tests/sim/zones.rs` has more faults.
 
+use std::collections::BTreeSet;
+use std::process::Command;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hasup_chaos::process::send_signal;
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, skip};
 use serde_json::{Value, json};
 
-use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, subnet_skip_reason, wait_for_check};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, postgres_bin_dir, subnet_skip_reason, wait_for_check,
+};
 
 const TWO_ZONES: [&str; 3] = ["options", "set", "durability=two_zones"];
 const TWO_NODES: [&str; 3] = ["options", "set", "durability=two_nodes"];
@@ -166,4 +170,85 @@ fn three_zones_survive_the_loss_of_one_and_block_without_a_second() {
         !zone_of_rejoined(status).is_null()
     });
     assert_eq!(zone_of_rejoined(&status), "b", "{status}");
+}
+
+/// Forms a cluster with a data node for each letter of `layout`, which is its zone. Then kills each zone in turn while
+/// a client writes, and compares the outcome with the prediction.
+fn assert_zones_are_lost_as_predicted(layout: &str, subnet: u8) {
+    let mut nodes: Vec<_> = (1..).take(layout.len()).map(|number| TestNode::in_subnet(subnet, number)).collect();
+    let zone_of = |index: usize| &layout[index..=index];
+    let (first, others) = nodes.split_first_mut().unwrap();
+    let started = first.start(&["--zone", zone_of(0), "--options", "check_ttl_multiplier=2,role_changes_per_hour=100"]);
+    for (node, index) in others.iter_mut().zip(1..) {
+        node.join_with(first, started["join_token"].as_str().unwrap(), &["--zone", zone_of(index)]);
+    }
+    first.wait_for_status("the second zone", |_| first.hasup(&TWO_ZONES).code == Some(0));
+    first.sql("create table orders (id int)");
+
+    let mut row = 0;
+    let mut acknowledged = Vec::new();
+    for zone in (0..layout.len()).map(zone_of).collect::<BTreeSet<_>>() {
+        let active = &nodes[find_active(&nodes)];
+        wait_for_check(active, "a healthy cluster", |check| check.code == Some(0));
+        let prediction = |status: &Value| {
+            let zones = status["cluster"]["zones"].as_array().unwrap();
+            zones.iter().find(|it| it["name"] == zone).unwrap()["if_lost"].clone()
+        };
+        let predicted = prediction(&active.wait_for_status("a prediction", |status| prediction(status).is_object()));
+
+        let (lost, left): (Vec<_>, Vec<_>) = (0..layout.len()).partition(|index| zone_of(*index) == zone);
+        let processes: Vec<_> = lost.iter().flat_map(|index| nodes[*index].processes()).collect();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(Duration::from_secs(1));
+                send_signal(processes, Signal::SIGSTOP);
+            });
+            let began = Instant::now();
+            while began.elapsed() < Duration::from_secs(2) {
+                row += 1;
+                acknowledged.extend(commits(active, row).then_some(row));
+            }
+        });
+        lost.iter().for_each(|index| nodes[*index].kill());
+
+        // A failover and the removal of lost standbys from the synchronous set are over after this time.
+        let deadline = Instant::now() + Duration::from_secs(30);
+        thread::sleep(Duration::from_secs(6));
+        let mut writes = false;
+        while !writes && Instant::now() < deadline {
+            row += 1;
+            writes = left.iter().any(|index| commits(&nodes[*index], row));
+        }
+        acknowledged.extend(writes.then_some(row));
+
+        let has_all_rows = format!("select 1 / (array_agg(id) @> array{acknowledged:?})::int from orders");
+        let observed = json!({
+            "loses_commits": !left.iter().any(|index| nodes[*index].can_run(&has_all_rows)),
+            "loses_quorum": nodes[left[0]].hasup(&["kv", "put", "probe", "1"]).code != Some(0),
+            "blocks_writes": !writes,
+        });
+        assert_eq!(observed, predicted, "zone {zone} of {layout}");
+        assert_eq!(observed["loses_commits"], false);
+        lost.iter().for_each(|index| nodes[*index].run());
+    }
+}
+
+/// Returns whether `node` acknowledges `row` within two seconds.
+fn commits(node: &TestNode, row: u32) -> bool {
+    let mut psql = Command::new("timeout");
+    psql.args(["--signal=KILL", "2"]).arg(postgres_bin_dir().join("psql"));
+    psql.args(["-XU", "postgres", "-p", &node.ports[2].to_string(), "-h"]).arg(node.data_dir().join("sock"));
+    psql.args(["-c", &format!("insert into orders values ({row})")]).output().unwrap().status.success()
+}
+
+#[test]
+#[ignore = "full"]
+fn loss_of_each_zone_has_the_predicted_outcome() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("loss_of_each_zone_has_the_predicted_outcome", &why);
+    }
+    let _slot = acquire_test_slot();
+    for layout in ["abc", "aab", "aabbc"] {
+        assert_zones_are_lost_as_predicted(layout, 177);
+    }
 }

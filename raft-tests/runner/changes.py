@@ -41,7 +41,7 @@ SERVICES |= {"cluster::no_postgres", "cluster::active_standby"}
 # The end-to-end tests that concern a path, from the first row that matches its start. A path without a row concerns all.
 END_TO_END_TESTS: dict[str, set[str]] = {
     r".*(/tests/|tests\.rs$)|LICENSE|raft-tests/((decide|sim|storage|load|format-pins|runner)/|tidy\.rs)": set(),
-    r"scripts/(figures|benchmark_cluster|screenshot|ui_session|fix|check)": set(),
+    r"scripts/(figures|benchmark_|screenshot|ui_session|fix|check)": set(),
     r"src/manual/trouble": process("manual") | {"systemd::test_trouble"},
     r"README\.md|src/manual/": process("manual"),
     r"src/core/ha/": FAILOVER,

@@ -20,6 +20,7 @@ use hasup_base::types::{Lsn, Timeline, WalPosition};
 
 pub use self::clock_survey::{ClockCheck, OtherHistory};
 use self::target_time::Stop;
+pub(crate) use self::target_time::transaction_end_ms;
 pub use self::target_time::{FinalSegment, read_commit_times, read_final_segment};
 use crate::layout::{PostgresLayout, is_symlink, put_standby_signal, remove_dir, remove_file, sync_dir};
 use crate::node_local_files::list_entries;

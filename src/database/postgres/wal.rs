@@ -4,6 +4,7 @@ pub mod archive;
 pub(crate) mod changes;
 pub mod end;
 pub mod partial_segment;
+pub mod pending_drop;
 pub mod position;
 pub mod readability;
 pub mod removal;

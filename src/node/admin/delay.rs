@@ -8,6 +8,7 @@ use hasup_api::response::ActionResponse;
 use hasup_backup::catalog::format_utc;
 use hasup_base::sys::clock::wall_now;
 use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
+use hasup_postgres::wal::pending_drop::has_pending_drop;
 use tokio::time::{Instant, sleep};
 
 use super::database_view::ask_peer_within;
@@ -53,6 +54,9 @@ pub(super) async fn follow_order(
 
     if order != before {
         require_possible(cluster, delay.time_ms(), before, order)?;
+        if let ReplayOrder::AdvanceTo(until_ms) = order {
+            require_no_pending_drop(name, database, until_ms).await?;
+        }
         delay.set_order(cluster, order).map_err(|error| {
             let why = format_error_chain(&error);
             ApiError::new(ErrorCode::Unknown, format!("{name} may not follow this order: {why}. Run the command again"))
@@ -64,7 +68,8 @@ pub(super) async fn follow_order(
     loop {
         let point = delay.observe().await;
         let current = delay.order(cluster);
-        let is_completed_advance = matches!(order, ReplayOrder::AdvanceTo(_)) && current == Some(ReplayOrder::Hold);
+        let is_completed_advance = current == Some(ReplayOrder::Hold)
+            && matches!(order, ReplayOrder::AdvanceTo(until_ms) if delay.has_advanced_to(until_ms));
         match &point {
             _ if current != Some(order) && !is_completed_advance => {
                 return Err(ApiError::new(
@@ -111,6 +116,19 @@ fn require_possible(
              Run `hasup resume` first"
         ),
         _ => return Ok(()),
+    };
+    Err(refusal_error(why))
+}
+
+/// Refuses an advance that would delete a database or tablespace whose drop it does not commit.
+async fn require_no_pending_drop(name: &str, database: &LocalDatabase, until_ms: u64) -> Result<(), ApiError> {
+    let why = match has_pending_drop(&database.postgres, until_ms).await {
+        Ok(false) => return Ok(()),
+        Ok(true) => format!(
+            "A DROP DATABASE or DROP TABLESPACE follows that time so closely that {name} would lose its files. Nothing was \
+             changed. Name an earlier time, or use `hasup restore --from-replica {name} --at TIME`, which works on a copy"
+        ),
+        Err(error) => format!("{name} could not check its WAL: {}. Nothing was changed", format_error_chain(&error)),
     };
     Err(refusal_error(why))
 }

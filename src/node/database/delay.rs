@@ -60,6 +60,8 @@ pub(crate) struct DelayedReplay {
     observed: Mutex<Observed>,
     /// The runs of PostgreSQL that have reached the order's target, each identified by its start in the server log.
     runs_to_target: Mutex<BTreeSet<u64>>,
+    /// The target of the last advance, if it was reached.
+    reached_target_ms: Mutex<Option<u64>>,
     /// The order at this daemon's last start of PostgreSQL.
     started_under: Mutex<Option<ReplayOrder>>,
     order_changed: Notify,
@@ -75,6 +77,7 @@ impl DelayedReplay {
             saved: Mutex::new(saved),
             observed: Mutex::default(),
             runs_to_target: Mutex::default(),
+            reached_target_ms: Mutex::default(),
             started_under: Mutex::default(),
             order_changed: Notify::new(),
         }
@@ -89,11 +92,25 @@ impl DelayedReplay {
     pub(crate) fn set_order(&self, cluster: &Cluster, order: ReplayOrder) -> Result<(), PgError> {
         let mut saved = self.saved.lock();
         let new = SavedOrder { data: own_data(cluster), order };
+        let set_delay = || replay_delay::set_delay(&self.postgres, delay_for(Some(order), cluster));
+        // If a write fails, the replica may be held without saying so, but never the reverse.
+        if order != ReplayOrder::Resume {
+            set_delay()?;
+        }
         self.postgres.layout().write_json(&order_file(&self.postgres), &new)?;
+
         *saved = Ok(Some(new));
         self.runs_to_target.lock().clear();
+        if order != ReplayOrder::Hold {
+            *self.reached_target_ms.lock() = None;
+        }
         self.order_changed.notify_one();
-        replay_delay::set_delay(&self.postgres, delay_for(Some(order), cluster))
+        if order == ReplayOrder::Resume { set_delay() } else { Ok(()) }
+    }
+
+    /// Returns whether the last order was an advance to `until_ms`, which has become a hold by reaching that time.
+    pub(crate) fn has_advanced_to(&self, until_ms: u64) -> bool {
+        *self.reached_target_ms.lock() == Some(until_ms)
     }
 
     /// Returns whether the last run of the stopped PostgreSQL has ended at a target, which is no failure. Turns a
@@ -108,9 +125,10 @@ impl DelayedReplay {
             return Ok(false);
         }
 
-        if target_of(self.order(cluster)).is_some() {
+        if let Some(until_ms) = target_of(self.order(cluster)) {
             self.runs_to_target.lock().insert(log_start);
             if self.runs_to_target.lock().len() >= RUNS_TO_TARGET {
+                *self.reached_target_ms.lock() = Some(until_ms);
                 self.set_order(cluster, ReplayOrder::Hold)?;
             }
         }
@@ -175,10 +193,14 @@ impl DelayedReplay {
         let observed = self.observed.lock().clone();
         let wait = observed.point.as_ref().and_then(|point| point.wait);
         let is_held = observed.point.as_ref().is_some_and(|point| self.is_held_at(cluster, point));
+        // `ALTER SYSTEM` overrides the delay of a hold.
+        let ignores_hold =
+            observed.point.as_ref().is_some_and(|it| it.has_target(None) && it.delay() != MAX_APPLY_DELAY);
         DelayReport {
             seconds: delay_for(Some(ReplayOrder::Resume), cluster).as_secs(),
             state: match order {
                 None | Some(ReplayOrder::Resume) => DelayState::Delaying,
+                Some(ReplayOrder::Hold) if ignores_hold => DelayState::Delaying,
                 Some(ReplayOrder::AdvanceTo(_)) if !is_held => DelayState::Advancing,
                 Some(ReplayOrder::AdvanceTo(_) | ReplayOrder::Hold) => DelayState::Held,
             },

@@ -35,8 +35,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for deciding on a join request, which includes consulting the members and the dial-back probes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of join requests handled concurrently.
-const JOINS_MAX: usize = 4;
+/// Maximum number of join requests handled concurrently. All nodes and replicas of the largest cluster may join at once.
+const JOINS_MAX: usize = 16;
 /// Timeout for writing responses. A client that reads more slowly is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound on the time spent on one peer request, whatever timeout the request specifies.

@@ -149,6 +149,11 @@ impl TransactionEnd {
     }
 }
 
+/// Returns the time that a recovery compares with its target, in Unix milliseconds, if `record` ends a transaction.
+pub(crate) fn transaction_end_ms(record: &[u8]) -> Option<u64> {
+    TransactionEnd::parse(record).map(|end| to_unix_ms(end.micros).unwrap_or(0))
+}
+
 /// Returns an abort record, without its checksum, that follows the record at `previous`.
 fn abort_record(previous: u64, end: TransactionEnd) -> Vec<u8> {
     let header =
@@ -189,7 +194,7 @@ pub fn read_commit_times(
     let mut wal = WalSegmentReader::for_timelines(wal_dir, timelines, segment_bytes);
     let mut times_ms = Vec::new();
     let is_complete = visit_records(&mut wal, (start.0 / segment_bytes, segment_bytes), |record| {
-        let at_ms = TransactionEnd::parse(&record.bytes).map(|end| to_unix_ms(end.micros).unwrap_or(0));
+        let at_ms = transaction_end_ms(&record.bytes);
         times_ms.extend(at_ms.filter(|at_ms| times_ms.last() != Some(at_ms)));
     })?;
     Ok(is_complete.then_some(times_ms))

@@ -1,0 +1,154 @@
+//! Finds a `DROP DATABASE` or `DROP TABLESPACE` that a recovery to a time would begin but not commit.
+//!
+//! Both delete files before their commit, and `DROP DATABASE` marks the database invalid even earlier. A standby that
+//! stops in between has lost the object for good.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::Path;
+
+use super::changes::main_data;
+use super::end::{WalSegmentReader, record_type};
+use crate::offline_recovery::transaction_end_ms;
+use crate::{PgError, Postgres, file_error};
+
+/// How far the search looks beyond the time. `DROP DATABASE` waits for a checkpoint between its first record and the one
+/// that deletes the files.
+const LOOK_AHEAD_MS: u64 = 120_000;
+/// Resource managers.
+const DATABASE: u8 = 4;
+const TABLESPACE: u8 = 5;
+
+/// Searches the WAL on the disk of the standby `postgres`, for a recovery that includes the commits up to `until_ms`.
+///
+/// # Errors
+/// The control file or the WAL cannot be read.
+pub async fn has_pending_drop(postgres: &Postgres, until_ms: u64) -> Result<bool, PgError> {
+    let control = postgres.control_data().await?;
+    let wal_dir = postgres.layout().wal_dir();
+    let search = tokio::task::spawn_blocking(move || {
+        let mut wal = WalSegmentReader::open_newest(&wal_dir, control.wal_segment_bytes)?;
+        find_start(&mut wal, &wal_dir, control.redo.0, control.wal_segment_bytes, until_ms)
+            .and_then(|start| search_from(&mut wal, start, until_ms))
+            .map_err(file_error("read the WAL in", &wal_dir))
+    });
+    search.await.map_err(|error| file_error("read the WAL of", &postgres.layout().pgdata)(error.into()))?
+}
+
+/// Returns a record that recovery passes before it stops, and that is near that place. A delay may span gigabytes.
+fn find_start(
+    wal: &mut WalSegmentReader<'_>,
+    wal_dir: &Path,
+    redo: u64,
+    segment_bytes: u64,
+    until_ms: u64,
+) -> io::Result<u64> {
+    let mut start = redo;
+    let mut step = (std::fs::read_dir(wal_dir)?.count() as u64).next_power_of_two();
+    while step > 0 {
+        let segment_start = (start / segment_bytes + step) * segment_bytes;
+        if let Some(first) = wal.first_record(segment_start)? {
+            let mut next = first;
+            let mut end_ms = None;
+            while end_ms.is_none() && next < segment_start + segment_bytes {
+                let Some(record) = wal.next_record(next, None)? else { break };
+                end_ms = transaction_end_ms(&record.bytes);
+                next = record.next;
+            }
+            if end_ms.is_some_and(|end_ms| end_ms <= until_ms) {
+                start = first;
+            }
+        }
+        step /= 2;
+    }
+    Ok(start)
+}
+
+fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> io::Result<bool> {
+    let mut search = DropSearch { until_ms, ..DropSearch::default() };
+    while let Some(record) = wal.next_record(next, None)? {
+        let xid = u32::from_ne_bytes([record.bytes[4], record.bytes[5], record.bytes[6], record.bytes[7]]);
+        let event = match transaction_end_ms(&record.bytes) {
+            Some(at_ms) => Event::End { at_ms },
+            None if is_drop(&record.bytes) => Event::Drop,
+            None => Event::Other,
+        };
+        if let Some(is_pending) = search.visit(xid, event) {
+            return Ok(is_pending);
+        }
+        next = record.next;
+    }
+    Ok(!search.uncommitted_drops.is_empty())
+}
+
+fn is_drop(record: &[u8]) -> bool {
+    match record_type(record) {
+        [0x10, TABLESPACE] | [0x20, DATABASE] => true,
+        // This is PostgreSQL 14's drop. From 15 on, it is a creation, whose data are two OIDs.
+        [0x10, DATABASE] => main_data(record).is_some_and(|data| data.len() > 8),
+        _ => false,
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    End { at_ms: u64 },
+    Drop,
+    Other,
+}
+
+#[derive(Debug, Default)]
+struct DropSearch {
+    until_ms: u64,
+    has_passed_stop: bool,
+    /// The newest transaction that has written WAL before the stop. Older ones may have done so before the search began.
+    newest_xid: Option<u32>,
+    uncommitted_drops: HashSet<u32>,
+}
+
+impl DropSearch {
+    /// Takes the next record, and returns the result once it is known.
+    fn visit(&mut self, xid: u32, event: Event) -> Option<bool> {
+        let has_begun = self.newest_xid.is_some_and(|newest| newest.wrapping_sub(xid).cast_signed() >= 0);
+        if xid != 0 && !has_begun && !self.has_passed_stop {
+            self.newest_xid = Some(xid);
+        }
+
+        match event {
+            Event::End { at_ms } if self.has_passed_stop || at_ms > self.until_ms => {
+                self.has_passed_stop = true;
+                let is_pending = !self.uncommitted_drops.is_empty();
+                return (is_pending || at_ms > self.until_ms + LOOK_AHEAD_MS).then_some(is_pending);
+            }
+            Event::End { .. } => drop(self.uncommitted_drops.remove(&xid)),
+            Event::Drop if xid != 0 && self.has_passed_stop => return has_begun.then_some(true),
+            Event::Drop if xid != 0 => drop(self.uncommitted_drops.insert(xid)),
+            Event::Drop | Event::Other => {}
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Event::{Drop, End, Other};
+    use super::*;
+
+    #[test]
+    fn drop_is_pending_only_between_its_first_record_and_its_commit() {
+        let records = [
+            (u32::MAX - 1, End { at_ms: 10 }),
+            (u32::MAX, End { at_ms: 20 }),
+            (3, Other),
+            (4, End { at_ms: 30 }),
+            (3, Drop),
+            (3, End { at_ms: 40 }),
+            (5, End { at_ms: 200_000 }),
+        ];
+        let is_pending = |until_ms| {
+            let mut search = DropSearch { until_ms, ..DropSearch::default() };
+            records.iter().find_map(|(xid, event)| search.visit(*xid, *event)).unwrap()
+        };
+        assert_eq!([10, 19, 20, 30, 39, 40].map(is_pending), [false, false, true, true, true, false]);
+    }
+}
