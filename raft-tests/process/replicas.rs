@@ -345,6 +345,7 @@ fn dropped_table_comes_back_from_a_delayed_replica() {
     one.start(&[]);
     one.sql("create table orders (id int); insert into orders values (1)");
     join_delayed(&mut replica, &one, 3600);
+    one.json(&["nodes", "set", &replica.name, "zone=attic"]);
     one.sql("insert into orders values (2)");
     let before_mistake = format_time(now_ms());
     sleep(Duration::from_millis(10));
@@ -352,6 +353,9 @@ fn dropped_table_comes_back_from_a_delayed_replica() {
     wait_until_received(&one, &replica);
     assert_eq!(replica.sql("select count(*) from orders"), "1");
     assert!(!one.json(&["dsn", "--read-only"])["uri"].as_str().unwrap().contains(','), "one host only");
+    let mut psql = replica.command(&["psql", "-U", "postgres"]);
+    assert_eq!(psql.args(["--", "-Atc", "select count(*) from orders"]).output().unwrap().stdout, b"1\n");
+    one.wait_for_status("the replica's zone", |status| status["cluster"]["zones"][0]["nodes"] == json!(["n2"]));
 
     restore_orders(&one, &replica, "back", &[]).assert_fails(3, &["is not held"]);
     one.hasup(&["nodes", "hold", &one.name]).assert_fails(3, &["is no delayed replica"]);
@@ -359,6 +363,11 @@ fn dropped_table_comes_back_from_a_delayed_replica() {
     assert_eq!(one.json(&["nodes", "hold", &replica.name])["changed"], false);
     wait_for_check(&one, "the hold", |check| check.out.contains("n2 is held with the data of"));
     restore_orders(&one, &replica, "back", &["--at", "1 day ago"]).assert_fails(3, &["already has the commits"]);
+    let sender = [one.sql("select pid from pg_stat_replication").parse().unwrap()];
+    send_signal(sender, Signal::SIGSTOP);
+    let unreceived = format_time(now_ms());
+    restore_orders(&one, &replica, "back", &["--at", &unreceived]).assert_fails(3, &["has not received a commit"]);
+    send_signal(sender, Signal::SIGCONT);
     restore_orders(&one, &replica, "back", &["--at", &before_mistake]).json();
     assert_eq!(one.sql("select array_agg(id order by id) from back"), "{1,2}");
     assert_eq!(replica.sql("select count(*) from orders"), "1");

@@ -189,7 +189,10 @@ fn assert_zones_are_lost_as_predicted(layout: &str, subnet: u8) {
     let mut acknowledged = Vec::new();
     for zone in (0..layout.len()).map(zone_of).collect::<BTreeSet<_>>() {
         let active = &nodes[find_active(&nodes)];
-        wait_for_check(active, "a healthy cluster", |check| check.code == Some(0));
+        let streaming = "select count(*) from pg_stat_replication where state = 'streaming'";
+        active.wait_for_status("all standbys", |_| active.sql(streaming) == (layout.len() - 1).to_string());
+        // The prediction is for the present state, in which a returned standby counts only after some heartbeats.
+        thread::sleep(Duration::from_secs(5));
         let prediction = |status: &Value| {
             let zones = status["cluster"]["zones"].as_array().unwrap();
             zones.iter().find(|it| it["name"] == zone).unwrap()["if_lost"].clone()

@@ -8,7 +8,7 @@ use hasup_api::response::ActionResponse;
 use hasup_backup::catalog::format_utc;
 use hasup_base::sys::clock::wall_now;
 use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
-use hasup_postgres::wal::pending_drop::has_pending_drop;
+use hasup_postgres::wal::stop_preview::preview_stop;
 use tokio::time::{Instant, sleep};
 
 use super::database_view::ask_peer_within;
@@ -122,11 +122,12 @@ fn require_possible(
 
 /// Refuses an advance that would delete a database or tablespace whose drop it does not commit.
 async fn require_no_pending_drop(name: &str, database: &LocalDatabase, until_ms: u64) -> Result<(), ApiError> {
-    let why = match has_pending_drop(&database.postgres, until_ms).await {
-        Ok(false) => return Ok(()),
-        Ok(true) => format!(
-            "A DROP DATABASE or DROP TABLESPACE follows that time so closely that {name} would lose its files. Nothing was \
-             changed. Name an earlier time, or use `hasup restore --from-replica {name} --at TIME`, which works on a copy"
+    let why = match preview_stop(&database.postgres, until_ms).await {
+        Ok(preview) if !preview.has_pending_drop => return Ok(()),
+        Ok(_) => format!(
+            "A DROP DATABASE or DROP TABLESPACE begins before the next commit after that time, so {name} would lose its \
+             files. Nothing was changed. `hasup restore --from-replica {name} --at TIME` reaches that time on a copy. To \
+             advance {name} itself, name a time that is at least 10 s earlier"
         ),
         Err(error) => format!("{name} could not check its WAL: {}. Nothing was changed", format_error_chain(&error)),
     };

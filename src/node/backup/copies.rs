@@ -11,6 +11,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::types::NodeId;
 use hasup_postgres::replay_delay::{ReplayPoint, ReplayRest};
+use hasup_postgres::wal::stop_preview::preview_stop;
 use hasup_restore::copy::RestoredCopy;
 use hasup_restore::fallback::CopyHost;
 use hasup_restore::load::{LoadRequest, Loaded};
@@ -261,7 +262,7 @@ async fn restore(
     let copy = if from_replica.is_some() {
         let (point, postgres) = (held_point(parts).await?, &parts.database.postgres);
         let until_ms = Some(at_ms).filter(|at_ms| *at_ms != 0);
-        require_reachable(parts, &point, until_ms)?;
+        require_reachable(parts, &point, until_ms).await?;
         request.at_ms = until_ms.unwrap_or(point.time_ms);
         check(&request).await?;
         let copy = copy.insert(RestoredCopy::prepare_for_standby(postgres.layout(), postgres.programs()).await?);
@@ -295,11 +296,19 @@ async fn held_point(parts: &BackupParts) -> Result<ReplayPoint, ApiError> {
 }
 
 /// Refuses a time that a copy of this delayed replica, which is held at `point`, cannot reach.
-fn require_reachable(parts: &BackupParts, point: &ReplayPoint, until_ms: Option<u64>) -> Result<(), ApiError> {
+async fn require_reachable(parts: &BackupParts, point: &ReplayPoint, until_ms: Option<u64>) -> Result<(), ApiError> {
     let (name, time) = (&parts.cluster.local_node.name, format_utc(point.time_ms));
     let why = match until_ms {
         Some(until_ms) if until_ms < point.time_ms => format!("{name} already has the commits up to {time}"),
         Some(_) if point.wait == Some(ReplayRest::Wal) => format!("{name} has no WAL after {time}"),
+        // The restore itself reports WAL that cannot be read.
+        Some(until_ms) if preview_stop(&parts.database.postgres, until_ms).await.is_ok_and(|it| !it.is_reached) => {
+            return Err(refusal_error(format!(
+                "{name} has not received a commit after that time yet. Nothing was done. If `hasup status` shows that it \
+                 is not streaming, run `hasup nodes advance {name} --to TIME`, and then restore without --at. Otherwise \
+                 try again in a few seconds"
+            )));
+        }
         Some(_) | None => return Ok(()),
     };
     Err(refusal_error(format!("{why}. Nothing was done. Leave out --at to restore that state")))

@@ -385,6 +385,7 @@ impl StatusPublisher {
         // No replica changes what the cluster survives.
         let voting: Vec<NodeStatus> = nodes.iter().filter(|node| node.capabilities().votes).cloned().collect();
         let mut cluster = cluster_status(state, view, &voting, idle.as_deref(), election, readiness_of);
+        zones::add_replicas(&mut cluster.zones, nodes);
 
         let me = self.cluster.local_node.name.as_str();
         let of_members = member_warnings(state, me, cluster.majority, nodes, |node| peers_reaching(node, state, view));

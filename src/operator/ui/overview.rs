@@ -179,6 +179,7 @@ fn nodes(status: &Status, can_act: bool) -> Html {
                 (badge(tone, &state))
                 @if let Some(delay) = &node.delay { small { "as of " (delay.describe_data_time()) } }
                 @if let Some(source) = &node.streams_from { small { "from " (source) } }
+                @else if node.delay.is_some() && node.is_reachable { small { "not streaming" } }
                 @if can_act && node.state == Some(NodeState::Standby) && node.capabilities().holds_data {
                     " " a.button.small href=(action("actions/promote")) aria-label={ "Promote " (node.name) } {
                         "Promote"

@@ -29,6 +29,7 @@ use super::{
 use crate::cluster::ca_rotation::{describe_rotation, describe_rotation_step, next_rotation_step};
 use crate::cluster::major_upgrade::describe_upgrade;
 use crate::cluster::member_name;
+use crate::cluster::replicas::stays_as_replica;
 use crate::cluster::secret::next_secret_step;
 
 /// Defines [`KINDS`] and [`kind_of`] from rows of the form `variants of Operation => kind`.
@@ -677,6 +678,8 @@ impl OperationKind for Removals {
     fn describe(_: &Goals, (node, step): &Self::Step, listing: &Listing<'_>) -> OperationStatus {
         let name = listing.name(*node);
         let removal = |step| listing.entry(Operation::Removal(*node), step);
+        let stays = stays_as_replica(listing.state, *node).unwrap_or(false);
+        let change = if stays { "becoming a replica" } else { "being removed" };
         let replacement = |step| OperationStatus { kind: "replacement".to_owned(), ..removal(step) };
 
         match step {
@@ -688,9 +691,9 @@ impl OperationKind for Removals {
                 listing.name(*next)
             )),
             RemovalStep::LeaveAssignment => {
-                removal(format!("{name} is being removed, once no vote and no commit depends on it"))
+                removal(format!("{name} is {change}, once no vote and no commit depends on it"))
             }
-            RemovalStep::DeleteMember => removal(format!("{name} is being removed, and nothing depends on it")),
+            RemovalStep::DeleteMember => removal(format!("{name} is {change}, and nothing depends on it")),
         }
     }
 

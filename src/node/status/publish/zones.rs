@@ -15,6 +15,19 @@ use hasup_store::tables::ReplicatedState;
 
 use crate::cluster::zones::zones_of;
 
+/// Adds the replicas among `nodes` to `zones`. The loss of a zone that has only replicas means nothing.
+pub(super) fn add_replicas(zones: &mut Vec<ZoneStatus>, nodes: &[NodeStatus]) {
+    for replica in nodes.iter().filter(|node| node.capabilities().is_replica()) {
+        let Some(name) = &replica.zone else { continue };
+        let index = zones.binary_search_by(|zone| zone.name.cmp(name)).unwrap_or_else(|index| {
+            let nothing = ZoneLossStatus { loses_commits: false, loses_quorum: false, blocks_writes: false };
+            zones.insert(index, ZoneStatus { name: name.clone(), nodes: Vec::new(), if_lost: Some(nothing) });
+            index
+        });
+        zones[index].nodes.push(replica.name.clone());
+    }
+}
+
 /// The zones of a cluster, and the state of replication from which their losses are predicted.
 pub(super) struct ZoneReport<'a> {
     zones: Zones,

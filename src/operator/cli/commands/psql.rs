@@ -1,4 +1,4 @@
-//! `hasup psql`: runs `psql` as any role whose password hasup keeps, or as the superuser on the active node.
+//! `hasup psql`: runs `psql` as any role whose password hasup keeps, or as the superuser on the local server.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -21,7 +21,8 @@ use crate::output::responses::print_escaped_to_stderr;
 /// Arguments of `hasup psql`.
 #[derive(Debug, Args)]
 pub struct PsqlFlags {
-    /// The role; default: the database's owner, or app. The superuser, postgres, works only on the active node
+    /// The role; default: the database's owner, or app. The superuser, postgres, works only on the active node, and
+    /// on a delayed replica, whose own data it reads
     #[arg(long, short = 'U', value_name = "ROLE")]
     user: Option<String>,
     /// The database; default: that of the role
@@ -43,7 +44,7 @@ pub(crate) async fn run(cli: &Cli, flags: &PsqlFlags) -> Result<ExitCode, CliErr
     }
     let config = LocalSettings::load(&cli.reach, &NodeFlags::default())?.config;
     let uri = if flags.user.as_deref() == Some(SUPERUSER) {
-        require_active_node(cli, flags).await?;
+        require_local_server(cli, flags).await?;
         let socket_dir = PostgresLayout::new(&config.data_dir).socket_dir();
         // A database's owner can set these for all sessions, and so put its functions ahead of the built-in ones.
         format!(
@@ -87,13 +88,17 @@ async fn role_uri(cli: &Cli, flags: &PsqlFlags) -> Result<String, CliError> {
     Ok(dsn.local_uri.unwrap_or(dsn.uri))
 }
 
-async fn require_active_node(cli: &Cli, flags: &PsqlFlags) -> Result<(), CliError> {
+/// Refuses the superuser unless this is the active node, or a delayed replica, which no port leads to.
+async fn require_local_server(cli: &Cli, flags: &PsqlFlags) -> Result<(), CliError> {
     if flags.read_only {
         return Err(CliError::Usage(
             "the superuser connects only to the active node. Leave out --read-only".to_owned(),
         ));
     }
     let status = local::client(cli)?.status().await?;
+    if status.nodes.iter().any(|node| node.name == status.me && node.delay.is_some()) {
+        return Ok(());
+    }
     match &status.active {
         Some(active) if *active == status.me => Ok(()),
         Some(active) => Err(CliError::Refused(format!(

@@ -1,7 +1,4 @@
-//! Finds a `DROP DATABASE` or `DROP TABLESPACE` that a recovery to a time would begin but not commit.
-//!
-//! Both delete files before their commit, and `DROP DATABASE` marks the database invalid even earlier. A standby that
-//! stops in between has lost the object for good.
+//! Reads a standby's WAL ahead of its replay, to tell how a recovery to a time would end.
 
 use std::collections::HashSet;
 use std::io;
@@ -19,11 +16,21 @@ const LOOK_AHEAD_MS: u64 = 120_000;
 const DATABASE: u8 = 4;
 const TABLESPACE: u8 = 5;
 
-/// Searches the WAL on the disk of the standby `postgres`, for a recovery that includes the commits up to `until_ms`.
+/// The end of a recovery to a time, as far as the WAL on the disk shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StopPreview {
+    /// Whether a transaction ends after the time. Recovery stops only there.
+    pub is_reached: bool,
+    /// Whether recovery would begin a `DROP DATABASE` or `DROP TABLESPACE`, but not commit it. Both delete files before
+    /// their commit, and the former marks the database invalid even earlier.
+    pub has_pending_drop: bool,
+}
+
+/// Previews a recovery of the standby `postgres` that includes the commits up to `until_ms`.
 ///
 /// # Errors
 /// The control file or the WAL cannot be read.
-pub async fn has_pending_drop(postgres: &Postgres, until_ms: u64) -> Result<bool, PgError> {
+pub async fn preview_stop(postgres: &Postgres, until_ms: u64) -> Result<StopPreview, PgError> {
     let control = postgres.control_data().await?;
     let wal_dir = postgres.layout().wal_dir();
     let search = tokio::task::spawn_blocking(move || {
@@ -64,7 +71,7 @@ fn find_start(
     Ok(start)
 }
 
-fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> io::Result<bool> {
+fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> io::Result<StopPreview> {
     let mut search = DropSearch { until_ms, ..DropSearch::default() };
     while let Some(record) = wal.next_record(next, None)? {
         let xid = u32::from_ne_bytes([record.bytes[4], record.bytes[5], record.bytes[6], record.bytes[7]]);
@@ -73,12 +80,12 @@ fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> 
             None if is_drop(&record.bytes) => Event::Drop,
             None => Event::Other,
         };
-        if let Some(is_pending) = search.visit(xid, event) {
-            return Ok(is_pending);
+        if let Some(has_pending_drop) = search.visit(xid, event) {
+            return Ok(StopPreview { is_reached: true, has_pending_drop });
         }
         next = record.next;
     }
-    Ok(!search.uncommitted_drops.is_empty())
+    Ok(StopPreview { is_reached: search.has_passed_stop, has_pending_drop: !search.uncommitted_drops.is_empty() })
 }
 
 fn is_drop(record: &[u8]) -> bool {
@@ -107,7 +114,7 @@ struct DropSearch {
 }
 
 impl DropSearch {
-    /// Takes the next record, and returns the result once it is known.
+    /// Takes the next record, and returns whether a drop is pending once that is known.
     fn visit(&mut self, xid: u32, event: Event) -> Option<bool> {
         let has_begun = self.newest_xid.is_some_and(|newest| newest.wrapping_sub(xid).cast_signed() >= 0);
         if xid != 0 && !has_begun && !self.has_passed_stop {
