@@ -64,21 +64,22 @@ class Host:
 
     def delay(self, milliseconds: int) -> None:
         """Delays the packets that leave this host, with `wirefilter` between two bridges as in the chaos harness."""
+        if self.wirefilter and self.wirefilter.stdin:
+            os.write(self.wirefilter.stdin.fileno(), f"delay LR {milliseconds}\n".encode())
+            return
+
         inner, outer = f"a-{self.namespace}", f"b-{self.namespace}"
-        if self.wirefilter:
-            self.wirefilter.kill()
-            self.wirefilter.wait()
-        else:
-            self.bridge = f"w-{self.namespace}"
-            run("ip", "link", "add", self.bridge, "up", "type", "bridge")
-            for device, bridge in (inner, self.bridge), (outer, "br0"):
-                run("ip", "tuntap", "add", "dev", device, "mode", "tap")
-                run("ip", "link", "set", device, "master", bridge, "up")
-            (self.dir / "wire").write_text(f"tap://{inner}\n")
+        self.bridge = f"w-{self.namespace}"
+        run("ip", "link", "add", self.bridge, "up", "type", "bridge")
+        for device, bridge in (inner, self.bridge), (outer, "br0"):
+            run("ip", "tuntap", "add", "dev", device, "mode", "tap")
+            run("ip", "link", "set", device, "master", bridge, "up")
+        (self.dir / "wire").write_text(f"tap://{inner}\n")
 
         words = ["wirefilter", "-v", f"{self.dir}/wire:tap://{outer}", "--delay", f"LR{milliseconds}"]
-        # A real network does not wait for the servers' CPU time.
-        self.wirefilter = subprocess.Popen(["chrt", "1", *words], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+        with open(self.dir / "wirefilter.log", "ab") as log:
+            # A real network does not wait for the servers' CPU time.
+            self.wirefilter = subprocess.Popen(["chrt", "1", *words], stdin=subprocess.PIPE, stdout=log, stderr=log)
         wait_for("wirefilter", lambda: "state UP" in run("ip", "link", "show", outer), 0.005)
         run("ip", "link", "set", self.namespace, "master", self.bridge)
 
