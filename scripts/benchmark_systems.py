@@ -119,6 +119,8 @@ class System(ABC):
         self.root = root
         self.hosts = [Host(root, network, number) for number in (1, 2, 3)]
         self.password = PASSWORD
+        # The settings with which PostgreSQL first starts.
+        self.settings: dict[str, str] = {}
         self.acknowledged: set[int] = set()
 
     def dsn(self, host: Host) -> str:
@@ -431,8 +433,15 @@ def network() -> Iterator[Path]:
 
 
 def form_all(systems: list[System]) -> None:
+    """Forms hasup, which comes first, and then its peers with the same amount of shared memory."""
+    hasup, *peers = systems
+    hasup.form()
+    # Each checkpoint scans all buffers, and a shutdown frees them.
+    buffers = query(hasup.dsn(hasup.settle()), "show shared_buffers")
+    for peer in peers:
+        peer.settings["shared_buffers"] = buffers
     with ThreadPoolExecutor() as pool:
-        for forming in [pool.submit(system.form) for system in systems]:
+        for forming in [pool.submit(peer.form) for peer in peers]:
             forming.result()
     for system in systems:
         query(system.dsn(system.settle()), "create table written (id bigint primary key)")

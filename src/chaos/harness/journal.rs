@@ -267,10 +267,20 @@ impl Journal {
 
     /// Returns the nodes that acknowledged the last write before a step at `at`, and before the next step. That step may
     /// be a repair without which writes could not resume, so the search for a new writer goes on until the next fault.
+    ///
+    /// A switchover first waits for a failover that is under way. The node that `gave_up` its role may therefore have
+    /// written only during the step.
     #[must_use]
-    pub fn writers_around(&self, at: BootTime, next: NextSteps) -> (Option<String>, Option<String>) {
+    pub fn writers_around(
+        &self,
+        at: BootTime,
+        next: NextSteps,
+        gave_up: Option<&str>,
+    ) -> (Option<String>, Option<String>) {
         let last = |until: BootTime| self.acknowledged().take_while(|row| row.span.answered < until).last();
         let [before, after, later] = [at, next.step, next.fault].map(|until| last(until).map(|row| row.node.clone()));
+        let mut during = self.acknowledged().filter(|row| (at..next.step).contains(&row.span.answered));
+        let before = during.find(|row| Some(row.node.as_str()) == gave_up).map(|row| row.node.clone()).or(before);
         let after = if after == before { later } else { after };
         (before, after)
     }
@@ -555,11 +565,20 @@ mod tests {
     fn new_writer_counts_after_a_repair_but_not_after_a_fault() {
         let journal = Journal::parse(SAMPLE).unwrap();
         let writers = |is_fault| {
-            let (before, after) = journal.writers_around(BootTime(135), NextSteps::of([(BootTime(160), is_fault)]));
+            let (before, after) =
+                journal.writers_around(BootTime(135), NextSteps::of([(BootTime(160), is_fault)]), None);
             [before.unwrap(), after.unwrap()]
         };
         assert_eq!(writers(false), ["n1", "n2"]);
         assert_eq!(writers(true), ["n1", "n1"]);
+    }
+
+    #[test]
+    fn node_that_began_to_write_during_a_switchover_is_its_former_writer() {
+        let journal = Journal::parse(SAMPLE).unwrap();
+        let former =
+            |gave_up| journal.writers_around(BootTime(135), NextSteps::of([(BootTime(1000), true)]), gave_up).0;
+        assert_eq!([None, Some("n2"), Some("n3")].map(|node| former(node).unwrap()), ["n1", "n2", "n1"]);
     }
 
     #[test]

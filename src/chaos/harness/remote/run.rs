@@ -661,7 +661,7 @@ impl InventoryChaosRun {
             let (mut proof, next) = (inflicted.proof.clone(), steps.step);
             match &mut proof {
                 FaultEvidence::Moved { writer_before, writer_after } => {
-                    (*writer_before, *writer_after) = written.writers_around(inflicted.at, steps);
+                    (*writer_before, *writer_after) = written.writers_around(inflicted.at, steps, None);
                 }
                 FaultEvidence::Power { answers, .. } | FaultEvidence::Frozen { answers, .. } => {
                     // A request sent just before a fault ends may get its response afterwards.

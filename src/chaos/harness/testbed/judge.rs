@@ -495,7 +495,7 @@ fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: NextSteps
             *answers = answered.filter(|poll| within(&poll.span)).count();
         }
         FaultEvidence::Moved { writer_before, writer_after } => {
-            (*writer_before, *writer_after) = journal.writers_around(inflicted.at, next);
+            (*writer_before, *writer_after) = journal.writers_around(inflicted.at, next, inflicted.gave_up.as_deref());
         }
         FaultEvidence::Alone { writes_after_ms } => {
             let rows = journal.acknowledged().filter(|row| row.node == inflicted.on && row.span.sent >= inflicted.at);
