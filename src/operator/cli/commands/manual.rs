@@ -51,6 +51,7 @@ pages! {
         "install": "Is there an RPM, a tarball or a container image?",
         "how-it-works": "How is the active node chosen?",
         "production": "What should I check before going live?",
+        "planning": "Where do I put the nodes? How far apart may they be?",
         "zones": "How do I survive the loss of a rack or a room?",
         "limits": "What can hasup not do? What is tested? How mature is it?",
         "security": "Who can connect? Which secrets are there? What runs as root?",
