@@ -553,6 +553,7 @@ fn delayed_replica_stays_behind_in_an_in_place_restore_and_a_major_upgrade_until
         wait_for_check(active(), "the replica", |check| check.out.contains("n4 can no longer follow the cluster"));
         replica.stop();
         replica.run();
+        wait_for_result(replica, "pg_is_in_recovery()", "true");
         active().json(&["nodes", "advance", &replica.name, "--to", "now"]);
         restore_orders(active(), replica, table, &[]).json();
         assert_eq!(active().sql(&format!("select array_agg(id order by id) from {table}")), rows);
