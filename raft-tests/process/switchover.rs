@@ -72,6 +72,10 @@ fn both_nodes_checkpoint_before_a_switchover_stops_the_primary() {
     assert!(wall_now().as_secs() >= soon, "it was done too early");
     one.hasup(&["switchover", "--cancel"]).assert_fails(3, &["No switchover is planned"]);
 
+    // The promotion would have had to rename each segment that the standby's checkpoints recycled.
+    assert!(server_log(&two).contains("\"wal_recycle\" changed to \"off\""));
+    assert_eq!(two.sql("show wal_recycle"), "on");
+
     let [first, second] =
         [(&one, before[0]), (&two, before[1])].map(|(node, from)| server_log(node)[from..].to_owned());
     let (served, _) = first.split_once("received fast shutdown request").unwrap_or_else(|| panic!("{first}"));

@@ -501,7 +501,7 @@ impl LocalDatabase {
     /// Runs a checkpoint. A standby is asked only before a switchover, and first catches up with its replay.
     pub(crate) async fn checkpoint(&self) -> Result<(), PgError> {
         replay_blockers::finish_replay(self).await;
-        self.postgres.checkpoint(CHECKPOINT_TIMEOUT).await
+        hasup_postgres::switchover::checkpoint_without_recycling(&self.postgres, CHECKPOINT_TIMEOUT).await
     }
 
     /// Returns the contents of the history file of `timeline`, or `None` if it does not exist.

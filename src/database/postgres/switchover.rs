@@ -113,6 +113,41 @@ impl WalSenderWatch {
     }
 }
 
+/// Runs a checkpoint. A streaming standby deletes its old WAL segments in it, instead of recycling them: a promotion would
+/// rename each recycled segment to its new timeline, with several fsyncs, before it accepts writes.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn checkpoint_without_recycling(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
+    let is_following = !postgres.read_dynamic_settings().primary_conninfo.is_empty();
+    let _pause = is_following.then(|| RecyclingPause::begin(postgres));
+    postgres.checkpoint(limit).await
+}
+
+/// Keeps `wal_recycle` off until it is dropped, also if the checkpoint's request is cancelled.
+struct RecyclingPause<'a>(&'a Postgres);
+
+impl<'a> RecyclingPause<'a> {
+    fn begin(postgres: &'a Postgres) -> Self {
+        let pause = Self(postgres);
+        pause.set_recycling(false);
+        pause
+    }
+
+    fn set_recycling(&self, recycles_wal: bool) {
+        match self.0.update_dynamic_settings(|dynamic| dynamic.recycles_wal = recycles_wal) {
+            Ok(()) => self.0.reload(),
+            Err(error) => tracing::info!(%error, recycles_wal, "could not change wal_recycle for the switchover"),
+        }
+    }
+}
+
+impl Drop for RecyclingPause<'_> {
+    fn drop(&mut self) {
+        self.set_recycling(true);
+    }
+}
+
 /// Disconnects the replicas that stream from this primary, whose shutdown would wait until the slowest has all WAL.
 ///
 /// # Errors

@@ -432,6 +432,8 @@ pub struct DynamicSettings {
     /// Whether new WAL segments are zero-filled before use (`wal_init_zero`). If so, the first acknowledgement on a new
     /// timeline waits for that.
     pub wal_init_zero: bool,
+    /// Whether old WAL segments may be recycled (`wal_recycle`). It is not read back, so any later change restores it.
+    pub recycles_wal: bool,
     /// Whether `wal_level` is `logical`, if it is set cluster-wide.
     pub is_logical: Option<bool>,
     /// The values of those [`RAISABLE_LIMITS`] that are set cluster-wide, by name. This file is read last, so they
@@ -458,6 +460,7 @@ impl Default for DynamicSettings {
             primary_slot_name: String::new(),
             sync_names: SyncStandbyNamesSetting::BlockAll.render(),
             wal_init_zero: true,
+            recycles_wal: true,
             is_logical: None,
             raised_limits: BTreeMap::new(),
             syncs_slots: false,
@@ -509,6 +512,9 @@ pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
         // Write no line for `on`, so that an operator's own value stays in effect.
         if dynamic.wal_init_zero { "" } else { WAL_INIT_ZERO_OFF_LINE }
     );
+    if !dynamic.recycles_wal {
+        text.push_str("wal_recycle = off\n");
+    }
     if let Some(is_logical) = dynamic.is_logical {
         text.push_str(if is_logical { "wal_level = 'logical'\n" } else { "wal_level = 'replica'\n" });
     }
@@ -551,6 +557,7 @@ pub fn parse_dynamic(text: &str) -> DynamicSettings {
             primary_slot_name: get("primary_slot_name").unwrap_or_default(),
             sync_names,
             wal_init_zero: !text.contains(WAL_INIT_ZERO_OFF_LINE),
+            recycles_wal: true,
             is_logical: get("wal_level").map(|level| level == "logical"),
             raised_limits: RAISABLE_LIMITS.iter().filter_map(|limit| Some((limit.name, get(limit.name)?))).collect(),
             syncs_slots: text.contains(SYNC_SLOTS_LINE),
@@ -694,6 +701,7 @@ mod tests {
             primary_slot_name: "hasup_s2".to_owned(),
             sync_names: String::new(),
             wal_init_zero: false,
+            recycles_wal: true,
             is_logical: Some(true),
             raised_limits: [("max_wal_senders", "20".to_owned()), ("wal_keep_size", "2GB".to_owned())].into(),
             syncs_slots: true,
