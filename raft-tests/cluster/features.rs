@@ -225,16 +225,6 @@ fn loss_of_a_zone_loses_no_row_and_a_synchronous_replica_is_found() {
     assert_defective_program_violates("zone_is_lost", &["replicas_passive"]);
 }
 
-#[test]
-#[ignore = "full"]
-fn five_nodes_and_a_replica_join_at_once_and_survive_random_faults_of_zones() {
-    if let Some(why) = skip_reason() {
-        return skip("five_nodes_and_a_replica_join_at_once_and_survive_random_faults_of_zones", &why);
-    }
-    let words = ["--seed", "10811", "--duration", "30s", "--pace", "25ms", "--zones", "2+2+1", "--replicas", "1"];
-    assert_run(&words, crate::is_ok_apart_from_timing);
-}
-
 /// Asserts that the schedule `name` passes, and that `successor_serves` has judged a move of the role in it.
 fn assert_broken_standby_is_avoided(name: &str) {
     let lacks_compiler = || MachineCapabilities::detect().lacks(&[MachineCapability::Compiler]).map(str::to_owned);

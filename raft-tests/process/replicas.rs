@@ -314,6 +314,27 @@ fn replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade()
 }
 
 /// Joins `replica` with a delay of `seconds`, and waits until its PostgreSQL has that delay.
+#[test]
+#[ignore = "full"]
+fn five_replicas_join_at_once() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("five_replicas_join_at_once", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut one = TestNode::in_subnet(176, 1);
+    let started = one.start(&["--options", "check_ttl_multiplier=10"]);
+    let token = started["join_token"].as_str().unwrap();
+    one.sql("create table orders (id int)");
+
+    let mut replicas: Vec<_> = (2..=6).map(|number| TestNode::in_subnet(176, number)).collect();
+    scope(|threads| {
+        for replica in &mut replicas {
+            threads.spawn(|| replica.join_with(&one, token, &["--replica"]));
+        }
+    });
+    replicas.iter().zip(1..).for_each(|(replica, id)| assert_replicates(&one, replica, id));
+}
+
 fn join_delayed(replica: &mut TestNode, member: &TestNode, seconds: u32) {
     join_replica(replica, member, &["--delay", &format!("{seconds}s")]);
     wait_for_delay(replica, seconds);
