@@ -313,7 +313,6 @@ fn replica_follows_rotations_a_restart_an_in_place_restore_and_a_major_upgrade()
     assert_replicates(active(), &replica, 5);
 }
 
-/// Joins `replica` with a delay of `seconds`, and waits until its PostgreSQL has that delay.
 #[test]
 #[ignore = "full"]
 fn five_replicas_join_at_once() {
@@ -335,6 +334,7 @@ fn five_replicas_join_at_once() {
     replicas.iter().zip(1..).for_each(|(replica, id)| assert_replicates(&one, replica, id));
 }
 
+/// Joins `replica` with a delay of `seconds`, and waits until its PostgreSQL has that delay.
 fn join_delayed(replica: &mut TestNode, member: &TestNode, seconds: u32) {
     join_replica(replica, member, &["--delay", &format!("{seconds}s")]);
     wait_for_delay(replica, seconds);

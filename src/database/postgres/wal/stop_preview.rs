@@ -4,6 +4,8 @@ use std::collections::HashSet;
 use std::io;
 use std::path::Path;
 
+use hasup_base::types::Lsn;
+
 use super::changes::main_data;
 use super::end::{WalSegmentReader, record_type};
 use crate::offline_recovery::transaction_end_ms;
@@ -72,6 +74,11 @@ fn find_start(
 }
 
 fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> io::Result<StopPreview> {
+    // A restartpoint may have removed the segment meanwhile, which must not pass for WAL without a drop.
+    if wal.next_record(next, None)?.is_none() {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("no valid WAL record at {}", Lsn(next))));
+    }
+
     let mut search = DropSearch { until_ms, ..DropSearch::default() };
     while let Some(record) = wal.next_record(next, None)? {
         let xid = u32::from_ne_bytes([record.bytes[4], record.bytes[5], record.bytes[6], record.bytes[7]]);
