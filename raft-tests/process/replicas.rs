@@ -353,6 +353,14 @@ fn wait_until_received(active: &TestNode, replica: &TestNode) {
     wait_for_result(replica, &format!("select pg_last_wal_receive_lsn() >= '{end}'"), "true");
 }
 
+/// Returns a time after which `active` commits nothing of its own for seconds, as its write probe has just run.
+fn time_after_write_probe(active: &TestNode) -> String {
+    let next_xid = "txid_snapshot_xmax(txid_current_snapshot())";
+    let before = active.sql(&format!("select {next_xid}"));
+    wait_for_result(active, &format!("{next_xid} > {before}"), "true");
+    format_time(now_ms())
+}
+
 fn restore_orders(node: &TestNode, replica: &TestNode, name: &str, more: &[&str]) -> CommandOutput {
     let flags = ["--from-replica", &replica.name, "--database", "postgres", "--table", "orders", "--as", name];
     node.hasup(&[&["restore", "--json"], &flags[..], more].concat())
@@ -421,7 +429,7 @@ fn delayed_replica_is_not_promoted_by_an_advance_and_keeps_a_dropped_database() 
     });
     // The search for the drop must skip segments.
     (0..5).for_each(|_| drop(one.sql("select txid_current(), pg_switch_wal()")));
-    let before_drop = format_time(now_ms());
+    let before_drop = time_after_write_probe(&one);
     sleep(Duration::from_millis(10));
     one.sql("drop database shop");
     wait_until_received(&one, &replica);
@@ -449,6 +457,42 @@ fn delayed_replica_is_not_promoted_by_an_advance_and_keeps_a_dropped_database() 
 
 #[test]
 #[ignore = "full"]
+fn advance_into_unreceived_wal_keeps_a_dropped_database() {
+    let _slot = acquire_test_slot();
+    let [mut one, mut replica] = [1, 2].map(TestNode::new);
+    one.start(&[]);
+    one.sql("create database shop");
+    one.sql_in("shop", "create table items as select 1 as id");
+    join_delayed(&mut replica, &one, 3600);
+    // The replica waits to replay this commit, and so does not connect again.
+    one.sql_in("shop", "insert into items values (2)");
+    wait_until_received(&one, &replica);
+    end_wal_receiver(&replica);
+    wait_for_result(&replica, "select count(*) from pg_stat_wal_receiver", "0");
+
+    (0..5).for_each(|_| drop(one.sql("select txid_current(), pg_switch_wal()")));
+    one.sql_in("shop", "insert into items values (3)");
+    let earlier = format_time(now_ms());
+    sleep(Duration::from_millis(10));
+    one.sql("create table marker ()");
+    let before_drop = time_after_write_probe(&one);
+    sleep(Duration::from_millis(10));
+    one.sql("drop database shop");
+    let advance = |node: &TestNode, time: &str| node.hasup(&["nodes", "advance", "--json", "n2", "--to", time]);
+
+    advance(&one, &before_drop).assert_fails(3, &["DROP DATABASE"]);
+    assert_eq!(replica.sql_in("shop", "select count(*) from items"), "1");
+
+    one.stop();
+    advance(&replica, &before_drop).assert_fails(3, &["the active node cannot show"]);
+    one.run();
+    wait_for_result(&one, "pg_is_in_recovery()", "false");
+    advance(&one, &earlier).json();
+    assert_eq!(replica.sql_in("shop", "select count(*) from items"), "3");
+}
+
+#[test]
+#[ignore = "full"]
 fn order_that_a_delayed_replica_does_not_follow_is_not_reported_as_followed() {
     let _slot = acquire_test_slot();
     let [mut one, mut replica] = [1, 2].map(TestNode::new);
@@ -468,13 +512,17 @@ fn order_that_a_delayed_replica_does_not_follow_is_not_reported_as_followed() {
     wait_for_hold(false);
     fs::remove_dir(&settings).and_then(|()| fs::rename(&aside, &settings)).unwrap();
 
-    // An advance ends only at a later commit, which cannot arrive.
+    // An advance ends only at a later commit, which exists but cannot arrive.
     let sender = one.sql("select pid from pg_stat_replication").parse().unwrap();
     let postmaster = fs::read_to_string(one.data_dir().join("pgdata/postmaster.pid")).unwrap();
     let frozen = [sender, postmaster.lines().next().unwrap().parse().unwrap()];
+    send_signal([sender], Signal::SIGSTOP);
+    let unreceived = format_time(now_ms());
+    sleep(Duration::from_millis(10));
+    one.sql("create table later ()");
     send_signal(frozen, Signal::SIGSTOP);
     scope(|threads| {
-        let advance = threads.spawn(|| one.hasup(&["nodes", "advance", &replica.name, "--to", "now"]));
+        let advance = threads.spawn(|| one.hasup(&["nodes", "advance", &replica.name, "--to", &unreceived]));
         wait_for_result(&replica, "current_setting('recovery_target_time') <> ''", "true");
         one.json(&hold);
         advance.join().unwrap().assert_fails(3, &["has replaced this one"]);

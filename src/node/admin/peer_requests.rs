@@ -225,6 +225,10 @@ impl PeerDispatcher {
                         let outcome = super::delay::follow_order(&self.cluster, &self.database, order).await;
                         Ok(PeerResponse::Admin(serde_json::to_vec(&outcome).map_err(peer_refusal_because)?))
                     }
+                    PeerNotice::PreviewStop { from, until_ms } => {
+                        let preview = super::delay::preview_for_replica(&self.database, from, until_ms).await;
+                        Ok(PeerResponse::Admin(serde_json::to_vec(&preview).map_err(peer_refusal_because)?))
+                    }
                     PeerNotice::ServerLog { from_ms } => {
                         let log = read_local_log(&self.cluster, &self.database, from_ms).await;
                         Ok(PeerResponse::Admin(serde_json::to_vec(&log).map_err(peer_refusal_because)?))

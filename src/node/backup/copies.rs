@@ -305,8 +305,7 @@ async fn require_reachable(parts: &BackupParts, point: &ReplayPoint, until_ms: O
         Some(until_ms) if preview_stop(&parts.database.postgres, until_ms).await.is_ok_and(|it| !it.is_reached) => {
             return Err(refusal_error(format!(
                 "{name} has not received a commit after that time yet. Nothing was done. If it streams, try again in a \
-                 few seconds. Otherwise run `hasup nodes advance {name} --to TIME`, and then restore without --at. To \
-                 undo a DROP DATABASE, that time must be at least 10 s before it began, or {name} loses the database too"
+                 few seconds. Otherwise run `hasup nodes advance {name} --to TIME`, and then restore without --at"
             )));
         }
         Some(_) | None => return Ok(()),

@@ -53,6 +53,9 @@ pub(crate) enum PeerNotice {
     DatabaseVersion,
     /// An order to a delayed replica. The response is a `Result` of a flag for a change and a message, in JSON.
     Replay(hasup_api::replica::ReplayOrder),
+    /// A delayed replica's request to the active node to read its WAL from `from` on, and to tell how a recovery to
+    /// `until_ms` would end. The response is a `Result` of `StopPreview` in JSON.
+    PreviewStop { from: hasup_base::types::Lsn, until_ms: u64 },
 }
 
 /// Sends `notice` to every other data node that understands it.

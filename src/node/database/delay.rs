@@ -144,8 +144,7 @@ impl DelayedReplay {
             }
             // The target is beyond the last WAL that this replica will ever have.
             Some(ReplayOrder::AdvanceTo(until_ms)) => {
-                let stays_behind = cluster.role.plan.borrow().waiting_on.contains(&NodeWaitReason::RebuildOrder);
-                stays_behind && point.has_target(Some(until_ms)) && point.wait == Some(ReplayRest::Wal)
+                stays_behind(cluster) && point.has_target(Some(until_ms)) && point.wait == Some(ReplayRest::Wal)
             }
         }
     }
@@ -256,6 +255,11 @@ impl DelayedReplay {
         }
         Ok(())
     }
+}
+
+/// Returns whether this delayed replica can no longer follow the cluster, and so receives no further WAL.
+pub(crate) fn stays_behind(cluster: &Cluster) -> bool {
+    cluster.role.plan.borrow().waiting_on.contains(&NodeWaitReason::RebuildOrder)
 }
 
 /// Returns whether this delayed replica has a complete database, which streams from the source that it will keep.

@@ -1,10 +1,11 @@
-//! Reads a standby's WAL ahead of its replay, to tell how a recovery to a time would end.
+//! Reads WAL ahead of a standby's replay, to tell how a recovery to a time would end.
 
 use std::collections::HashSet;
 use std::io;
 use std::path::Path;
 
 use hasup_base::types::Lsn;
+use serde::{Deserialize, Serialize};
 
 use super::changes::main_data;
 use super::end::{WalSegmentReader, record_type};
@@ -19,13 +20,15 @@ const DATABASE: u8 = 4;
 const TABLESPACE: u8 = 5;
 
 /// The end of a recovery to a time, as far as the WAL on the disk shows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopPreview {
     /// Whether a transaction ends after the time. Recovery stops only there.
     pub is_reached: bool,
     /// Whether recovery would begin a `DROP DATABASE` or `DROP TABLESPACE`, but not commit it. Both delete files before
     /// their commit, and the former marks the database invalid even earlier.
     pub has_pending_drop: bool,
+    /// The position up to which the WAL was read.
+    pub read_to: Lsn,
 }
 
 /// Previews a recovery of the standby `postgres` that includes the commits up to `until_ms`.
@@ -33,26 +36,48 @@ pub struct StopPreview {
 /// # Errors
 /// The control file or the WAL cannot be read.
 pub async fn preview_stop(postgres: &Postgres, until_ms: u64) -> Result<StopPreview, PgError> {
+    preview(postgres, None, until_ms).await
+}
+
+/// Continues the preview of a standby whose own WAL ends at `from`, in the WAL of its primary `postgres`.
+///
+/// # Errors
+/// The control file or the WAL cannot be read, or the primary no longer has the WAL at `from`.
+pub async fn continue_preview(postgres: &Postgres, from: Lsn, until_ms: u64) -> Result<StopPreview, PgError> {
+    preview(postgres, Some(from), until_ms).await
+}
+
+async fn preview(postgres: &Postgres, from: Option<Lsn>, until_ms: u64) -> Result<StopPreview, PgError> {
     let control = postgres.control_data().await?;
-    let wal_dir = postgres.layout().wal_dir();
+    let (wal_dir, segment_bytes) = (postgres.layout().wal_dir(), control.wal_segment_bytes);
     let search = tokio::task::spawn_blocking(move || {
-        let mut wal = WalSegmentReader::open_newest(&wal_dir, control.wal_segment_bytes)?;
-        find_start(&mut wal, &wal_dir, control.redo.0, control.wal_segment_bytes, until_ms)
+        let mut wal = WalSegmentReader::open_newest(&wal_dir, segment_bytes)?;
+        // The records before `from` show which transactions have begun.
+        let first = from.map_or(Ok(control.redo.0), |from| first_record_of_segment(&mut wal, from, segment_bytes));
+        first
+            .and_then(|first| find_start(&mut wal, &wal_dir, first, segment_bytes, until_ms))
             .and_then(|start| search_from(&mut wal, start, until_ms))
             .map_err(file_error("read the WAL in", &wal_dir))
     });
     search.await.map_err(|error| file_error("read the WAL of", &postgres.layout().pgdata)(error.into()))?
 }
 
-/// Returns a record that recovery passes before it stops, and that is near that place. A delay may span gigabytes.
+fn first_record_of_segment(wal: &mut WalSegmentReader<'_>, within: Lsn, segment_bytes: u64) -> io::Result<u64> {
+    wal.first_record(within.0 / segment_bytes * segment_bytes)?.ok_or_else(|| missing_record(within))
+}
+
+fn missing_record(at: Lsn) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("no valid WAL record at {at}"))
+}
+
+/// Returns a record from `start` on that recovery passes shortly before it stops. A delay may span gigabytes.
 fn find_start(
     wal: &mut WalSegmentReader<'_>,
     wal_dir: &Path,
-    redo: u64,
+    mut start: u64,
     segment_bytes: u64,
     until_ms: u64,
 ) -> io::Result<u64> {
-    let mut start = redo;
     let mut step = (std::fs::read_dir(wal_dir)?.count() as u64).next_power_of_two();
     while step > 0 {
         let segment_start = (start / segment_bytes + step) * segment_bytes;
@@ -76,7 +101,7 @@ fn find_start(
 fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> io::Result<StopPreview> {
     // A restartpoint may have removed the segment meanwhile, which must not pass for WAL without a drop.
     if wal.next_record(next, None)?.is_none() {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("no valid WAL record at {}", Lsn(next))));
+        return Err(missing_record(Lsn(next)));
     }
 
     let mut search = DropSearch { until_ms, ..DropSearch::default() };
@@ -88,11 +113,12 @@ fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> 
             None => Event::Other,
         };
         if let Some(has_pending_drop) = search.visit(xid, event) {
-            return Ok(StopPreview { is_reached: true, has_pending_drop });
+            return Ok(StopPreview { is_reached: true, has_pending_drop, read_to: Lsn(next) });
         }
         next = record.next;
     }
-    Ok(StopPreview { is_reached: search.has_passed_stop, has_pending_drop: !search.uncommitted_drops.is_empty() })
+    let has_pending_drop = !search.uncommitted_drops.is_empty();
+    Ok(StopPreview { is_reached: search.has_passed_stop, has_pending_drop, read_to: Lsn(next) })
 }
 
 fn is_drop(record: &[u8]) -> bool {
