@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use hasup_chaos::process::send_signal;
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::require;
+use raft_tests::wait::wait_until;
 use serde_json::{Value, json};
 
 use crate::node::{
@@ -64,11 +66,11 @@ fn commits_wait_for_the_other_zone_and_survive_the_loss_of_their_own() {
 
     one.json(&TWO_ZONES);
     wait_for_predictions(&two, &[[false, true, true], [false, false, true]]);
-    let status = one.hasup(&["status"]).out;
-    assert!(
-        status.contains(&format!("Losing {} blocks writes", three.name)) && status.contains("lost quorum"),
-        "{status}"
-    );
+    // The standbys connect again after the change, and the headline names more nodes meanwhile.
+    wait_until(Duration::from_secs(60), || {
+        let status = one.hasup(&["status"]).out;
+        require!(status.contains("Losing n3 blocks writes") && status.contains("lost quorum"), "{status}")
+    });
     set_zone("rack1").assert_fails(3, &["all writes would wait"]);
     set_zone("").assert_fails(3, &["would have none"]);
     one.hasup(&["nodes", "remove", &three.name]).assert_fails(3, &["all writes would wait"]);
