@@ -239,7 +239,7 @@ impl Vault {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn datacenter_moves_to_hasup_and_back_with_its_files_unchanged() {
     let name = "datacenter_moves_to_hasup_and_back_with_its_files_unchanged";
     let installed = tool_bin_dir("consul").and_then(|consul| Ok((consul, tool_bin_dir("vault")?)));

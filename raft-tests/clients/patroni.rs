@@ -239,7 +239,7 @@ fn patroni_keeps_one_leader() {
 /// A restart of hasup must not trigger a Patroni failover. Kills and restarts the daemons one at a time while each
 /// Patroni member uses its own node. A promotion would show as a new timeline.
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn patroni_does_not_fail_over_when_a_node_of_hasup_restarts() {
     let name = "patroni_does_not_fail_over_when_a_node_of_hasup_restarts";
     if let Some(why) = postgres_skip_reason() {

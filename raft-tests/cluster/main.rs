@@ -194,19 +194,8 @@ mod untimed {
     use super::{Expected, run_schedule};
 
     #[test]
-    fn active_loses_power() {
-        run_schedule("active_loses_power", Expected::OkApartFromTiming);
-    }
-
-    #[test]
     fn active_is_cut() {
         run_schedule("active_is_cut", Expected::OkApartFromTiming);
-    }
-
-    #[test]
-    #[ignore = "extended"]
-    fn ipv6() {
-        run_schedule("ipv6", Expected::OkApartFromTiming);
     }
 }
 

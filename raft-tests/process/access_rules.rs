@@ -112,6 +112,7 @@ fn rules_apply_from_the_first_connection_after_a_join_a_return_and_a_rebuild() {
 }
 
 #[test]
+#[ignore = "full"]
 fn node_without_a_quorum_admits_clients_only_with_an_intact_copy_of_the_rules() {
     let name = "node_without_a_quorum_admits_clients_only_with_an_intact_copy_of_the_rules";
     if let Some(why) = postgres_skip_reason() {

@@ -45,6 +45,7 @@ fn error_of(node: &TestNode, user: &str, database: &str, statement: &str) -> Opt
 }
 
 #[test]
+#[ignore = "full"]
 fn stuck_replay_is_reported_with_its_remedy_until_it_is_repaired() {
     if let Some(why) = postgres_skip_reason() {
         return skip("stuck_replay_is_reported_with_its_remedy_until_it_is_repaired", &why);

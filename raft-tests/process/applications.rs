@@ -316,7 +316,7 @@ fn refusals(errors: &[String]) -> Vec<&str> {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn planned_rotation_refuses_while_a_data_node_lags() {
     let _slot = acquire_test_slot();
     let Some(nodes) = start("planned_rotation_refuses_while_a_data_node_lags", 158) else { return };
@@ -362,7 +362,7 @@ fn password_of_a_login_moves_the_minimum_recovery_point_of_every_node() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn restarting_node_rejects_no_login() {
     let _slot = acquire_test_slot();
     let Some(mut nodes) = start("restarting_node_rejects_no_login", 159) else { return };

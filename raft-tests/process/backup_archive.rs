@@ -237,7 +237,7 @@ fn standby_keeps_unarchived_wal_up_to_its_limit_and_a_gap_is_reported() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn new_active_node_archives_the_wal_that_the_target_missed_before_a_switchover() {
     if let Some(why) = backup_skip_reason() {
         return skip("new_active_node_archives_the_wal_that_the_target_missed_before_a_switchover", &why);

@@ -93,7 +93,7 @@ fn restart_and_insert(node: &mut TestNode, row: u64) -> u64 {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn machine_put_back_to_a_snapshot_overwrites_nothing_and_both_histories_restore() {
     if let Some(why) = backup_skip_reason() {
         return skip("machine_put_back_to_a_snapshot_overwrites_nothing_and_both_histories_restore", &why);

@@ -465,7 +465,7 @@ fn run_scenarios(first_node: u8, is_slow: bool) {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn restarted_daemon_reports_at_once_that_commits_wait() {
     if let Some(why) = postgres_skip_reason() {
         return skip("restarted_daemon_reports_at_once_that_commits_wait", &why);

@@ -709,7 +709,7 @@ fn check_faults(test: &str, network_number: u8, faults: &[Fault]) {
 
 /// The control for all rows: without a fault, both moves go to the standby that the rows break.
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn preferred_standby_takes_over_while_it_is_healthy() {
     let rows = [("no fault".to_owned(), ())];
     check_rows("preferred_standby_takes_over_while_it_is_healthy", 150, rows, |cluster, ()| {

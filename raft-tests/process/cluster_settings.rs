@@ -196,7 +196,7 @@ fn node_joins_although_consumers_take_all_senders_and_slots_and_the_limits_can_b
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn restored_cluster_loads_the_libraries_that_it_has_and_names_the_missing_one() {
     if let Some(why) = skip_reason().or_else(backup_skip_reason) {
         return skip("restored_cluster_loads_the_libraries_that_it_has_and_names_the_missing_one", &why);

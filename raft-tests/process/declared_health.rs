@@ -315,7 +315,7 @@ fn move_an_address_to_a_node_that_does_not_listen() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn check_reports_an_address_at_which_postgresql_does_not_listen_on_every_node() {
     let name = "check_reports_an_address_at_which_postgresql_does_not_listen_on_every_node";
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {

@@ -81,7 +81,7 @@ fn one_reachable_port_of_the_survivor_keeps_excluded_nodes_from_serving() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn excluded_nodes_learn_of_the_recovery_through_the_api_port() {
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip("excluded_nodes_learn_of_the_recovery_through_the_api_port", &why);

@@ -44,6 +44,7 @@ fn start_mirroring(name: &str, number: u8) -> Option<([TestNode; 3], [RootProces
 }
 
 #[test]
+#[ignore = "full"]
 fn open_sqlite_database_is_a_problem_until_it_is_closed() {
     let Some((nodes, _roots)) = start_mirroring("open_sqlite_database_is_a_problem_until_it_is_closed", 187) else {
         return;

@@ -113,6 +113,7 @@ fn check_moves_with_a_full_standby(name: &str, number: u8, has_database: bool) {
 }
 
 #[test]
+#[ignore = "full"]
 fn no_move_loses_files_with_a_database() {
     check_moves_with_a_full_standby("no_move_loses_files_with_a_database", 184, true);
 }

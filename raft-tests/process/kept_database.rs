@@ -268,7 +268,7 @@ fn salvage_export_or_preserved_database_has_every_minority_write() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn preserved_database_has_a_table_that_was_created_in_the_minority() {
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip("preserved_database_has_a_table_that_was_created_in_the_minority", &why);

@@ -153,7 +153,7 @@ fn firewall_that_refuses_new_connections_impairs_only_its_node() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn address_without_a_link_is_an_obstacle_of_active_and_standby_nodes() {
     if let Some(why) = skip_reason() {
         return skip("address_without_a_link_is_an_obstacle_of_active_and_standby_nodes", &why);

@@ -85,7 +85,7 @@ fn end_of_first_period(node: &TestNode) -> String {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn single_node_is_backed_up_first_and_times_of_both_versions_are_restored() {
     let Some(versions) = versions_with_backups("single_node_is_backed_up_first") else { return };
     let _slot = acquire_test_slot();

@@ -12,7 +12,7 @@ use crate::node::{
 /// A manually promoted standby automatically becomes a standby again, without its own writes, and the history names the
 /// cause. A trigger file, which PostgreSQL supports up to version 15, does not promote it.
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn manually_promoted_standby_is_rebuilt_and_the_cause_is_recorded() {
     let name = "manually_promoted_standby_is_rebuilt_and_the_cause_is_recorded";
     if let Some(why) = postgres_skip_reason() {

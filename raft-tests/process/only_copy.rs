@@ -5,6 +5,7 @@ use raft_tests::program::skip;
 use crate::node::{TOLERANT_LEASE, TestNode, form_cluster, subnet_skip_reason};
 
 #[test]
+#[ignore = "full"]
 fn destroy_on_the_survivor_of_a_recovery_names_the_only_copy() {
     if let Some(why) = subnet_skip_reason() {
         return skip("destroy_on_the_survivor_of_a_recovery_names_the_only_copy", &why);

@@ -107,7 +107,7 @@ fn run_writer(node: &TestNode, first: u64, meets: &str, pause: Duration, is_over
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
     partition_and_salvage("minority_writes_during_a_partition_are_salvaged_row_by_row", false);
 }

@@ -110,7 +110,7 @@ fn broken_links_between_running_nodes_are_reported_on_every_node() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn switchover_avoids_a_standby_whose_peer_port_is_blocked() {
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip("switchover_avoids_a_standby_whose_peer_port_is_blocked", &why);

@@ -79,7 +79,7 @@ fn recover([one, two, last]: &[TestNode; 3]) {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn restore_that_is_being_prepared_is_abandoned() {
     if let Some(why) = backup_skip_reason() {
         return skip("restore_that_is_being_prepared_is_abandoned", &why);

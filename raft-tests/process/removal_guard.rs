@@ -49,7 +49,7 @@ fn removal_is_refused_although_no_node_has_reported_its_directories() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn pending_replacement_waits_for_the_takeover_after_a_failover() {
     if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
         return skip("pending_replacement_waits_for_the_takeover_after_a_failover", &why);

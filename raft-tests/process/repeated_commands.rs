@@ -95,7 +95,7 @@ fn start_nodes(number: u8) -> [TestNode; 3] {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn second_run_of_a_command_changes_nothing() {
     if let Some(why) = postgres_skip_reason() {
         return skip("second_run_of_a_command_changes_nothing", &why);

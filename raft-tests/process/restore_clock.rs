@@ -120,6 +120,7 @@ fn skipped_time_is_refused_if_only_one_distant_commit_shows_the_step() {
 }
 
 #[test]
+#[ignore = "full"]
 fn time_that_a_distant_step_repeats_is_refused_whatever_the_catalog_knows() {
     let name = "time_that_a_distant_step_repeats_is_refused_whatever_the_catalog_knows";
     let Some(library) = find_datefudge() else { return skip(name, "datefudge is not installed") };

@@ -44,6 +44,7 @@ fn install_extension() -> (String, [NamedTempFile; 2]) {
 }
 
 #[test]
+#[ignore = "full"]
 fn extensions_and_expressions_see_the_settings_of_their_database() {
     let Some(_slot) = begin("extensions_and_expressions_see_the_settings_of_their_database") else { return };
     let (extension, _files) = install_extension();

@@ -56,7 +56,7 @@ fn assert_put_back(node: &TestNode, output: &str, message: &str) {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn printed_sql_loses_and_doubles_no_row_and_subscribers_get_no_copy() {
     let Some(_slot) = begin("printed_sql_loses_and_doubles_no_row_and_subscribers_get_no_copy") else { return };
     let node = start_with_setting(65, "wal_level=logical");

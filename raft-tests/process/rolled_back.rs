@@ -115,7 +115,7 @@ fn diverged_node_is_repaired_and_salvaged_once_a_majority_agrees() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn without_a_majority_repair_from_keeps_the_chosen_state() {
     let name = "without_a_majority_repair_from_keeps_the_chosen_state";
     if let Some(why) = postgres_skip_reason() {

@@ -23,7 +23,7 @@ fn open_transaction_with_savepoints(node: &TestNode) -> Child {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn cluster_accepts_writes_after_a_crash_with_many_open_savepoints() {
     let name = "cluster_accepts_writes_after_a_crash_with_many_open_savepoints";
     if let Some(why) = postgres_skip_reason() {

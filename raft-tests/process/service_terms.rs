@@ -141,6 +141,7 @@ fn check_slow_stop(subnet: u8, has_database: bool) {
 }
 
 #[test]
+#[ignore = "full"]
 fn switchover_waits_for_a_slow_unit_and_reports_a_kill() {
     if let Some(why) = subnet_skip_reason() {
         return skip("switchover_waits_for_a_slow_unit_and_reports_a_kill", &why);

@@ -22,6 +22,7 @@ fn setting_values(nodes: &[TestNode], name: &str) -> Vec<String> {
 /// One command changes a setting or a `pg_hba.conf` rule on all nodes, whether it takes effect at once or after a
 /// restart. An invalid change has no effect. The test uses an operator's commands, and queries PostgreSQL on each node.
 #[test]
+#[ignore = "full"]
 fn one_command_changes_settings_and_access_rules_on_all_nodes() {
     let name = "one_command_changes_settings_and_access_rules_on_all_nodes";
     if let Some(why) = postgres_skip_reason() {

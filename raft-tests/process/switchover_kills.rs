@@ -85,7 +85,7 @@ fn wait_until_settled(nodes: &[TestNode; 3], told: &str) -> usize {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn service_runs_on_one_node_when_hasup_is_killed_while_it_stops() {
     let name = "service_runs_on_one_node_when_hasup_is_killed_while_it_stops";
     let victims = [KillTarget::Root, KillTarget::NodeProcess(NodeProcess::Daemon)];

@@ -7,7 +7,7 @@ use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use crate::node::{TOLERANT_LEASE, start_cluster, wait_until_all_are_healthy};
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn standby_with_a_damaged_record_of_foreign_timelines_waits_for_a_rebuild() {
     let name = "standby_with_a_damaged_record_of_foreign_timelines_waits_for_a_rebuild";
     if let Some(why) = postgres_skip_reason() {

@@ -109,7 +109,7 @@ fn assert_cluster_is_complete(nodes: &[TestNode; 3], is_upgraded: bool) {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn manual_upgrades_to_a_new_major_version_and_back() {
     // The oldest and the newest version differ most. For example, only 14 has the function `pg_start_backup`.
     let versions = || -> Result<_, String> { Ok((tool_bin_dir("postgresql-14")?, newest_postgres_bin_dir()?)) };

@@ -95,6 +95,7 @@ fn assert_standbys_retain_wal(nodes: &[TestNode], active: &str) {
 /// A WAL receiver continues after a switchover and after a failover. If it has WAL that was lost with the active node,
 /// `hasup status` gives advice that works.
 #[test]
+#[ignore = "full"]
 fn wal_receiver_continues_after_switchover_and_failover() {
     let name = "wal_receiver_continues_after_switchover_and_failover";
     if let Some(why) = postgres_skip_reason() {

@@ -58,7 +58,7 @@ fn postgresql_18_works_with_the_newest_programs() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn postgresql_19_works_with_the_newest_programs() {
     run_scenario(19, debian_bin_dir("debian-unstable", 19), "debian-unstable");
 }

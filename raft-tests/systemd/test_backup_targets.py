@@ -44,7 +44,6 @@ class BackupTargets(unittest.TestCase):
         self.assertEqual(successor.sql("select count(distinct id) from orders"), "2000")
         self.assertEqual(successor.output("hasup kv get color"), "green")
 
-    @extended
     @unittest.skipUnless(RCLONE.exists(), "rclone is not installed; run scripts/setup extended")
     def test_s3(self):
         with Network("trixie") as net:

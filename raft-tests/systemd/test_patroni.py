@@ -6,7 +6,6 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from hosts import REPOSITORY, SUBNET, Network, Writer, active_host, wait_for, wait_until_healthy
-from tiers import extended
 
 PAGE = (REPOSITORY / "src/manual/patroni.md").read_text()
 
@@ -160,6 +159,5 @@ class Patroni(unittest.TestCase):
     def test_debian_12(self):
         self.moves_to_hasup_and_back("bookworm")
 
-    @extended
     def test_debian_13(self):
         self.moves_to_hasup_and_back("trixie", is_short=True)

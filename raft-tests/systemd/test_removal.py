@@ -3,7 +3,6 @@
 import unittest
 
 from hosts import SUBNET, Network, wait_for
-from tiers import extended
 
 # Every file with its type, mode, owner and link target, and the checksums of /etc. The paths that are left out belong
 # to systemd, the journal, dpkg and the test.
@@ -75,7 +74,6 @@ class Removal(unittest.TestCase):
     def test_debian_12(self):
         self.leaves_a_clean_host("bookworm")
 
-    @extended
     def test_debian_13(self):
         self.leaves_a_clean_host("trixie")
 
