@@ -477,9 +477,20 @@ fn advance_into_unreceived_wal_keeps_a_dropped_database() {
     one.sql("create table marker ()");
     let before_drop = time_after_write_probe(&one);
     sleep(Duration::from_millis(10));
-    one.sql("drop database shop");
     let advance = |node: &TestNode, time: &str| node.hasup(&["nodes", "advance", "--json", "n2", "--to", time]);
 
+    // The drop has marked the database invalid while it waits for its checkpoint.
+    let checkpointer =
+        [one.sql("select pid from pg_stat_activity where backend_type = 'checkpointer'").parse().unwrap()];
+    send_signal(checkpointer, Signal::SIGSTOP);
+    let during_drop = scope(|threads| {
+        threads.spawn(|| one.sql("drop database shop"));
+        wait_for_result(&one, "select count(*) from pg_stat_activity where wait_event = 'CheckpointStart'", "1");
+        let during_drop = advance(&one, &before_drop);
+        send_signal(checkpointer, Signal::SIGCONT);
+        during_drop
+    });
+    during_drop.assert_fails(3, &["DROP DATABASE"]);
     advance(&one, &before_drop).assert_fails(3, &["DROP DATABASE"]);
     assert_eq!(replica.sql_in("shop", "select count(*) from items"), "1");
 

@@ -8,7 +8,7 @@ use hasup_base::types::Lsn;
 use serde::{Deserialize, Serialize};
 
 use super::changes::main_data;
-use super::end::{WalSegmentReader, record_type};
+use super::end::{RECORD_HEADER_BYTES, WalSegmentReader, record_type};
 use crate::offline_recovery::transaction_end_ms;
 use crate::{PgError, Postgres, file_error};
 
@@ -18,6 +18,9 @@ const LOOK_AHEAD_MS: u64 = 120_000;
 /// Resource managers.
 const DATABASE: u8 = 4;
 const TABLESPACE: u8 = 5;
+const HEAP: u8 = 10;
+/// The tablespace, the database and the file number of `pg_database`, unless `VACUUM FULL` has rewritten it.
+const PG_DATABASE_FILE: [u32; 3] = [1664, 0, 1262];
 
 /// The end of a recovery to a time, as far as the WAL on the disk shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +113,7 @@ fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> 
         let event = match transaction_end_ms(&record.bytes) {
             Some(at_ms) => Event::End { at_ms },
             None if is_drop(&record.bytes) => Event::Drop,
+            None if record_type(&record.bytes) == [0x70, HEAP] && changes_pg_database(&record.bytes) => Event::Mark,
             None => Event::Other,
         };
         if let Some(has_pending_drop) = search.visit(xid, event) {
@@ -126,13 +130,27 @@ fn is_drop(record: &[u8]) -> bool {
         [0x10, TABLESPACE] | [0x20, DATABASE] => true,
         // This is PostgreSQL 14's drop. From 15 on, it is a creation, whose data are two OIDs.
         [0x10, DATABASE] => main_data(record).is_some_and(|data| data.len() > 8),
+        // The row is deleted before the checkpoint for which the drop waits.
+        [0x10, HEAP] => changes_pg_database(record),
         _ => false,
     }
 }
 
+/// Returns whether the first block of a heap record belongs to `pg_database`.
+fn changes_pg_database(record: &[u8]) -> bool {
+    let file = PG_DATABASE_FILE.map(u32::to_ne_bytes);
+    // The offset depends on whether the block has an image, and on whether that is compressed.
+    let from_offset = |offset: usize| record.get(RECORD_HEADER_BYTES + offset..);
+    [4, 9, 11].into_iter().filter_map(from_offset).any(|rest| rest.starts_with(file.as_flattened()))
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    End { at_ms: u64 },
+    End {
+        at_ms: u64,
+    },
+    /// A change of `pg_database` in place, with which a drop marks its database invalid. It may have no transaction ID.
+    Mark,
     Drop,
     Other,
 }
@@ -143,6 +161,8 @@ struct DropSearch {
     has_passed_stop: bool,
     /// The newest transaction that has written WAL before the stop. Older ones may have done so before the search began.
     newest_xid: Option<u32>,
+    /// Whether the last mark precedes the stop, and no drop has followed it.
+    is_marked: bool,
     uncommitted_drops: HashSet<u32>,
 }
 
@@ -161,8 +181,12 @@ impl DropSearch {
                 return (is_pending || at_ms > self.until_ms + LOOK_AHEAD_MS).then_some(is_pending);
             }
             Event::End { .. } => drop(self.uncommitted_drops.remove(&xid)),
-            Event::Drop if xid != 0 && self.has_passed_stop => return has_begun.then_some(true),
-            Event::Drop if xid != 0 => drop(self.uncommitted_drops.insert(xid)),
+            Event::Drop if xid != 0 && self.has_passed_stop => return (has_begun || self.is_marked).then_some(true),
+            Event::Drop if xid != 0 => {
+                self.is_marked = false;
+                self.uncommitted_drops.insert(xid);
+            }
+            Event::Mark => self.is_marked = !self.has_passed_stop,
             Event::Drop | Event::Other => {}
         }
         None
@@ -171,7 +195,7 @@ impl DropSearch {
 
 #[cfg(test)]
 mod tests {
-    use super::Event::{Drop, End, Other};
+    use super::Event::{Drop, End, Mark, Other};
     use super::*;
 
     #[test]
@@ -190,5 +214,24 @@ mod tests {
             records.iter().find_map(|(xid, event)| search.visit(*xid, *event)).unwrap()
         };
         assert_eq!([10, 19, 20, 30, 39, 40].map(is_pending), [false, false, true, true, true, false]);
+    }
+
+    #[test]
+    fn drop_is_pending_from_its_own_mark_on() {
+        // The first mark is a vacuum's.
+        let records = [
+            (0, Mark),
+            (3, End { at_ms: 10 }),
+            (0, Mark),
+            (4, End { at_ms: 20 }),
+            (5, Drop),
+            (5, End { at_ms: 30 }),
+            (6, End { at_ms: 200_000 }),
+        ];
+        let is_pending = |until_ms| {
+            let mut search = DropSearch { until_ms, ..DropSearch::default() };
+            records.iter().find_map(|(xid, event)| search.visit(*xid, *event)).unwrap()
+        };
+        assert_eq!([9, 10, 20, 30].map(is_pending), [false, true, true, false]);
     }
 }
