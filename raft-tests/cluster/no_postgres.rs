@@ -34,6 +34,7 @@ pub(crate) fn finish(mut command: Command) -> Value {
 }
 
 #[test]
+#[ignore = "full"]
 fn smoke_test_passes_on_a_machine_without_postgres() {
     if let Some(why) = namespace_skip_reason() {
         return skip("smoke_test_passes_on_a_machine_without_postgres", &why);

@@ -46,6 +46,7 @@ fn a_run_with_upgrades_is_played_again_with_the_same_verdict() {
 }
 
 #[test]
+#[ignore = "full"]
 fn failing_schedule_is_shrunk_to_its_cause() {
     if let Some(why) = namespace_skip_reason() {
         return skip("failing_schedule_is_shrunk_to_its_cause", &why);

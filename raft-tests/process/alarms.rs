@@ -328,7 +328,7 @@ fn replay_that_loops_on_a_corrupt_record_is_reported_until_the_rebuild() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn standby_is_copied_again_when_the_active_node_has_removed_its_wal() {
     if let Some(why) = postgres_skip_reason() {
         return skip("standby_is_copied_again_when_the_active_node_has_removed_its_wal", &why);

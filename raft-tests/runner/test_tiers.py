@@ -18,6 +18,7 @@ EXCEPTIONS = {
 FURTHER_CASES = {
     "clients/migration.rs": "process/consul_servers.rs",
     "clients/patroni.rs": "clients/vault.rs",
+    "cluster/replayed.rs": "cluster/features.rs",
     "process/backup_archive.rs": "process/backup.rs",
     "process/backup_target_truth.rs": "process/backup.rs",
     "process/blocked_writes.rs": "process/alarms.rs",

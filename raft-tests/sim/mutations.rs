@@ -120,6 +120,7 @@ fn shrunk_schedule_files() -> Vec<(Mutation, PathBuf)> {
 }
 
 #[test]
+#[ignore = "full"]
 fn short_schedules_fail_only_with_their_mutation() {
     let files = shrunk_schedule_files();
     assert!(!files.is_empty(), "there are none");

@@ -143,6 +143,7 @@ fn clones_removals_and_rollbacks_leave_one_writer_and_lose_nothing() {
 /// The simulator detects the absence of two rules that release 0.10.0 lacks: overruling a recovery, and stopping a
 /// removed node.
 #[test]
+#[ignore = "full"]
 fn missing_overrule_or_a_serving_removed_node_is_detected() {
     for mutation in [Mutation::NeverOverrule, Mutation::ServeRemoved] {
         let broken = |seed| run_seed(seed, Mutations::with_mutation(mutation), false).violation;

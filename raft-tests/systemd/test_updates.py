@@ -142,6 +142,7 @@ class Updates(unittest.TestCase):
     def test_all_nodes_are_due_at_once_on_debian_12(self):
         self.all_nodes_are_due_at_once("bookworm")
 
+    @extended
     def test_all_nodes_are_due_at_once_on_debian_13(self):
         self.all_nodes_are_due_at_once("trixie", starts_with_idle_job=False)
 
@@ -303,7 +304,6 @@ class Updates(unittest.TestCase):
             run_job(db3)
             self.assertEqual(version(db3), 2)
 
-    @extended
     def test_planned_reboots_take_turns_without_postgres(self):
         with Network() as net:
             hosts = net.cluster(f"--no-postgres {LONG_LEASE}")
