@@ -284,7 +284,6 @@ fn read(path: &Path) -> File {
 }
 
 #[test]
-#[ignore = "full"]
 fn every_schedule_file_holds_on_the_real_raft() {
     let only = std::env::var_os("HASUP_SIM_SCHEDULE").map(PathBuf::from);
     let seed = std::env::var("HASUP_SIM_RAFT_SEED").ok().and_then(|seed| seed.parse().ok());
