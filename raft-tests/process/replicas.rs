@@ -461,6 +461,7 @@ fn advance_into_unreceived_wal_keeps_a_dropped_database() {
     let _slot = acquire_test_slot();
     let [mut one, mut replica] = [1, 2].map(TestNode::new);
     one.start(&[]);
+    one.sql("vacuum full pg_database");
     one.sql("create database shop");
     one.sql_in("shop", "create table items as select 1 as id");
     join_delayed(&mut replica, &one, 3600);
@@ -496,7 +497,16 @@ fn advance_into_unreceived_wal_keeps_a_dropped_database() {
 
     one.stop();
     advance(&replica, &before_drop).assert_fails(3, &["the active node cannot show"]);
-    one.run();
+    // A hold cancels an advance that waits for its check, although the replica is held already.
+    replica.json(&["nodes", "hold", "n2"]);
+    scope(|threads| {
+        let waiting = threads.spawn(|| advance(&replica, &earlier));
+        sleep(Duration::from_secs(3));
+        replica.json(&["nodes", "hold", "n2"]);
+        one.run();
+        waiting.join().unwrap().assert_fails(3, &["has replaced this one"]);
+    });
+    assert_eq!(replica.sql_in("shop", "select count(*) from items"), "1");
     wait_for_result(&one, "pg_is_in_recovery()", "false");
     advance(&one, &earlier).json();
     assert_eq!(replica.sql_in("shop", "select count(*) from items"), "3");

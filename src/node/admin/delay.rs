@@ -55,6 +55,7 @@ pub(super) async fn follow_order(
     let before = delay.order(cluster).ok_or_else(|| {
         refusal_error(format!("{name} has no complete copy of the database yet. Nothing was changed"))
     })?;
+    delay.record_request(order);
     let is_held = delay.observe().await.is_some_and(|point| delay.is_held_at(cluster, &point));
     let order = if order == ReplayOrder::Hold && is_held { before } else { order };
 
@@ -64,7 +65,7 @@ pub(super) async fn follow_order(
             require_no_pending_drop(cluster, database, until_ms).await?;
             // The check may have taken seconds.
             delay.observe().await;
-            if delay.order(cluster) != Some(before) {
+            if !delay.is_latest_request(order) {
                 return Err(replaced_error(name));
             }
             require_possible(cluster, delay.time_ms(), before, order)?;

@@ -65,6 +65,8 @@ pub(crate) struct DelayedReplay {
     /// The order at this daemon's last start of PostgreSQL.
     started_under: Mutex<Option<ReplayOrder>>,
     order_changed: Notify,
+    /// The operator's latest order, which may not have been accepted yet or may have changed nothing.
+    requested: Mutex<Option<ReplayOrder>>,
 }
 
 impl DelayedReplay {
@@ -80,12 +82,23 @@ impl DelayedReplay {
             reached_target_ms: Mutex::default(),
             started_under: Mutex::default(),
             order_changed: Notify::new(),
+            requested: Mutex::default(),
         }
     }
 
     /// Returns the order that applies to this node's database, or `None` if its replay is not delayed.
     pub(crate) fn order(&self, cluster: &Cluster) -> Option<ReplayOrder> {
         order_of(*self.saved.lock(), cluster)
+    }
+
+    /// Records that an operator has asked for `order`, which replaces any order that is still being checked.
+    pub(crate) fn record_request(&self, order: ReplayOrder) {
+        *self.requested.lock() = Some(order);
+    }
+
+    /// Returns whether `order` is the latest one that an operator has asked for.
+    pub(crate) fn is_latest_request(&self, order: ReplayOrder) -> bool {
+        *self.requested.lock() == Some(order)
     }
 
     /// Saves `order`, and changes the delay. [`Self::run`] restarts PostgreSQL if the order needs that.

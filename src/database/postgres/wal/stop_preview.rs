@@ -19,8 +19,8 @@ const LOOK_AHEAD_MS: u64 = 120_000;
 const DATABASE: u8 = 4;
 const TABLESPACE: u8 = 5;
 const HEAP: u8 = 10;
-/// The tablespace, the database and the file number of `pg_database`, unless `VACUUM FULL` has rewritten it.
-const PG_DATABASE_FILE: [u32; 3] = [1664, 0, 1262];
+/// The tablespace and the database of the catalogs that all databases share.
+const SHARED_CATALOGS: [u32; 2] = [1664, 0];
 
 /// The end of a recovery to a time, as far as the WAL on the disk shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,13 +108,24 @@ fn search_from(wal: &mut WalSegmentReader<'_>, mut next: u64, until_ms: u64) -> 
     }
 
     let mut search = DropSearch { until_ms, ..DropSearch::default() };
+    // `pg_database` is the only shared catalog that is changed in place. `VACUUM FULL` gives it another file.
+    let mut pg_database_file = None;
     while let Some(record) = wal.next_record(next, None)? {
         let xid = u32::from_ne_bytes([record.bytes[4], record.bytes[5], record.bytes[6], record.bytes[7]]);
-        let event = match transaction_end_ms(&record.bytes) {
-            Some(at_ms) => Event::End { at_ms },
-            None if is_drop(&record.bytes) => Event::Drop,
-            None if record_type(&record.bytes) == [0x70, HEAP] && changes_pg_database(&record.bytes) => Event::Mark,
-            None => Event::Other,
+        let event = match (transaction_end_ms(&record.bytes), record_type(&record.bytes)) {
+            (Some(at_ms), _) => Event::End { at_ms },
+            (None, [0x70, HEAP]) if let Some(file) = shared_catalog_file(&record.bytes) => {
+                pg_database_file = Some(file);
+                Event::Mark
+            }
+            // A drop deletes its row before the checkpoint for which it waits.
+            (None, [0x10, HEAP])
+                if pg_database_file.is_some() && shared_catalog_file(&record.bytes) == pg_database_file =>
+            {
+                Event::Drop
+            }
+            _ if is_drop(&record.bytes) => Event::Drop,
+            _ => Event::Other,
         };
         if let Some(has_pending_drop) = search.visit(xid, event) {
             return Ok(StopPreview { is_reached: true, has_pending_drop, read_to: Lsn(next) });
@@ -130,18 +141,18 @@ fn is_drop(record: &[u8]) -> bool {
         [0x10, TABLESPACE] | [0x20, DATABASE] => true,
         // This is PostgreSQL 14's drop. From 15 on, it is a creation, whose data are two OIDs.
         [0x10, DATABASE] => main_data(record).is_some_and(|data| data.len() > 8),
-        // The row is deleted before the checkpoint for which the drop waits.
-        [0x10, HEAP] => changes_pg_database(record),
         _ => false,
     }
 }
 
-/// Returns whether the first block of a heap record belongs to `pg_database`.
-fn changes_pg_database(record: &[u8]) -> bool {
-    let file = PG_DATABASE_FILE.map(u32::to_ne_bytes);
+/// Returns the file number of a heap record's first block, if that belongs to a shared catalog.
+fn shared_catalog_file(record: &[u8]) -> Option<u32> {
+    let prefix = SHARED_CATALOGS.map(u32::to_ne_bytes);
     // The offset depends on whether the block has an image, and on whether that is compressed.
-    let from_offset = |offset: usize| record.get(RECORD_HEADER_BYTES + offset..);
-    [4, 9, 11].into_iter().filter_map(from_offset).any(|rest| rest.starts_with(file.as_flattened()))
+    [4, 9, 11].into_iter().find_map(|offset| {
+        let file = record.get(RECORD_HEADER_BYTES + offset..)?.strip_prefix(prefix.as_flattened())?;
+        Some(u32::from_ne_bytes(*file.first_chunk()?))
+    })
 }
 
 #[derive(Debug, Clone, Copy)]
