@@ -107,6 +107,7 @@ impl Script {
             commit_sets: vec![commit_set],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let mut script = Self {
             name,
@@ -187,6 +188,7 @@ impl Script {
             address_claim: Default::default(),
             nofailover_nodes: Default::default(),
             replica_source: None,
+            other_site: None,
             updating_node: None,
             conditions: Default::default(),
             minority: Default::default(),
@@ -387,6 +389,7 @@ impl Script {
         let cluster = ClusterView {
             has_database: view.has_database(),
             allows_even_voters: false,
+            was_unattended: false,
             now,
             me: NodeId(leader),
             timing: timing.clone(),

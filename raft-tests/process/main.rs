@@ -117,6 +117,7 @@ mod service_terms;
 mod services;
 mod settings;
 mod shared_postgres;
+mod sites;
 mod sizing;
 mod startup_checks;
 mod switchover;

@@ -45,6 +45,22 @@ impl TestNetwork {
         node.host = self.host(number);
     }
 
+    /// Assigns `node` to machine `number` with an address of its own, which ends in `octet`. The nodes of one machine
+    /// reach each other whatever happens to its link.
+    pub(crate) fn attach_beside_others(&self, node: &mut TestNode, number: usize, octet: usize) {
+        self.attach(node, number);
+        node.host = self.host(octet);
+        run_shell(&format!("ip -n {} addr replace {}/24 dev eth0", self.names[number], node.host));
+    }
+
+    /// Cuts or restores the link between `machines`. A thread on the bridge still reaches each of them.
+    pub(crate) fn set_isolated(&self, machines: [usize; 2], is_isolated: bool) {
+        let state = if is_isolated { "on" } else { "off" };
+        for number in machines {
+            run_shell(&format!("ip -n {} link set p{number} type bridge_slave isolated {state}", self.names[0]));
+        }
+    }
+
     /// Returns the address of machine `number`.
     pub(crate) fn host(&self, number: usize) -> String {
         format!("10.{}.0.{number}", self.number)

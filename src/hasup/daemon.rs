@@ -3,6 +3,7 @@
 mod address_change;
 pub mod agent;
 mod bootstrap;
+mod follow;
 pub mod init_failure;
 mod join;
 mod journal;
@@ -54,6 +55,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use self::bootstrap::Origin;
 use self::prepared_restore::PreparedRestore;
 use self::signals::Signals;
 
@@ -185,8 +187,13 @@ async fn start_node(
     let restore = is_restore.then(|| PreparedRestore::load(&config.data_dir)).transpose()?;
     let identity = match (identity, &begin) {
         (Some(identity), _) => identity,
-        (None, InitRequest::Start { adopt, .. }) => {
-            bootstrap::prepare_first_node(config, &programs, &layout, *adopt, restore.as_ref()).await?
+        (None, InitRequest::Start { adopt, follow, .. }) => {
+            let first =
+                bootstrap::prepare_first_node(config, &programs, &layout, *adopt, restore.as_ref(), follow.as_ref()).await?;
+            if follow.is_some() {
+                programs = find_programs(config, first.postgres_major)?;
+            }
+            first
         }
         (None, InitRequest::Join { targets, token, options }) => {
             let joined = join::join(config, &programs, targets, token, options, is_rejoin).await?;
@@ -267,11 +274,13 @@ async fn start_node(
     let postgres = Postgres::new(PostgresSetup { layout, programs, settings: static_settings(config) });
     let postgres = Arc::new(postgres.with_bin_dir(config.postgres.bin_dir.clone()));
     let create_cluster = async |options| {
-        let (trust, restore) = (&trust, restore.as_ref());
-        bootstrap::write_initial_cluster_records(
-            config, &identity, trust, &consensus, options, &postgres, is_agent, restore,
-        )
-        .await
+        let origin = match (&restore, &begin) {
+            (Some(restore), _) => Origin::Restore(restore),
+            (None, InitRequest::Start { follow: Some(_), .. }) => Origin::Follow(Box::new(follow::load_grant(&config.data_dir)?)),
+            (None, _) => Origin::Database,
+        };
+        bootstrap::write_initial_cluster_records(config, &identity, &trust, &consensus, options, &postgres, is_agent, &origin)
+            .await
     };
     if let InitRequest::Start { options, restore: true, .. } = &begin {
         // No client may see the store before it is restored.
@@ -330,6 +339,7 @@ async fn start_node(
     }
     recovery::rejoin::remove_init_request_and_pre_rejoin_state(&config.data_dir)?;
     prepared_restore::remove(&config.data_dir)?;
+    follow::remove_grant(&config.data_dir)?;
     node.record_startup_complete();
     LastExit::remove(&config.data_dir);
     Ok(RunningNode { node, consensus, bound })

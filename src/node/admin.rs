@@ -17,6 +17,7 @@ mod replica;
 pub(crate) mod restart;
 mod salvage;
 pub(crate) mod secret_rotation;
+mod site;
 mod terminated;
 pub(crate) mod updates;
 pub(super) mod zone;
@@ -36,7 +37,7 @@ use hasup_base::config::Secret;
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::{AclMode, Consul};
 use hasup_ha::options;
-use hasup_ha::record::{Durability, EventKind};
+use hasup_ha::record::{Durability, EventKind, MinorityPolicy};
 use hasup_net::peer::join::JoinTokenText;
 use hasup_services::RootClient;
 use hasup_store::UnconfirmedRead;
@@ -91,6 +92,7 @@ use super::recovery::single_node::{preview_recovery, request_single_node_recover
 use super::recovery::store_repair::{self, StoreRepair};
 use super::status::why::{explain_active_role, merge_node_logs};
 use crate::cluster::ca_rotation::rotate_ca;
+use crate::cluster::site::require_unpaired;
 use crate::cluster::zones::{require_two_zones, wait_until_commits_span_zones};
 
 /// The maximum time for which the response to an API request is held back until the node's status shows the change.
@@ -370,7 +372,10 @@ impl ApiRequestDispatcher {
             require_not_held_back(&self.cluster.store.state(), self.cluster.local_node.me, consequence)?;
         }
 
+        site::require_allowed(&self.cluster.store.state(), &request)?;
+
         match request {
+            NodeRequest::Site(request) => site::handle(&self.cluster, &self.backup, request).await,
             NodeRequest::Switchover { to, force } => {
                 self.switchovers
                     .perform_switchover(
@@ -590,6 +595,9 @@ impl ApiRequestDispatcher {
                     old.name, old.version
                 );
                 return Err(ApiError::new(ErrorCode::Refused, text));
+            }
+            if changed.minority.policy == MinorityPolicy::Active {
+                require_unpaired(state, "The option minority=active")?;
             }
             if changed.durability == Durability::TwoZones && state.options.durability != Durability::TwoZones {
                 require_two_zones(&self.cluster, state, &state.record()?.unwrap_or_default())?;

@@ -34,6 +34,7 @@ pub(crate) mod resolver;
 pub(crate) mod sched_priority;
 pub(crate) mod secret;
 pub(crate) mod silence;
+pub(crate) mod site;
 pub(crate) mod tcp_heartbeat;
 pub(crate) mod version;
 pub(crate) mod views;
@@ -114,6 +115,7 @@ pub(crate) struct Cluster {
     pub(crate) network: PeerNetwork,
     pub(crate) membership: OwnMembership,
     pub(crate) silences: Arc<MemberSilences>,
+    pub(crate) site: site::SiteLink,
     pub(crate) role: PublishedNodeState,
     pub(crate) signals: NodeWakeSignals,
     pub(crate) check_rounds: problem_source::CheckRounds,
@@ -171,6 +173,7 @@ impl Cluster {
                 clock_offsets: ClockOffsets::default(),
             },
             membership,
+            site: site::SiteLink::new(),
             role: PublishedNodeState {
                 plan: watch::Sender::new(Arc::new(initial_node_plan())),
                 published: resources.published_role,

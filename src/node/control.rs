@@ -11,6 +11,7 @@ pub(crate) mod minority_writes;
 pub(crate) mod mutation;
 pub(crate) mod rebuild;
 pub(crate) mod service_role;
+mod site;
 mod status_reuse;
 pub(crate) mod step;
 pub(crate) mod warm_up;

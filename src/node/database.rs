@@ -39,6 +39,7 @@ mod role;
 pub(crate) mod roles_record;
 mod server_log;
 mod settings;
+pub(crate) mod site;
 pub(crate) mod slot_incidents;
 pub(crate) mod slots;
 pub(crate) mod source;

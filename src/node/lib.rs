@@ -96,6 +96,7 @@ pub use self::cluster::peer_service::FIRST_NODE_PRIORITY;
 use self::cluster::peer_service::PeerRequestHandler;
 pub use self::cluster::receivers::Receivers;
 use self::cluster::secret::NodeSecret;
+pub use self::cluster::site::messages::{Pairing, PairingGrant, PairingRequest, PairingResponse, SiteDescription, SiteNode};
 use self::cluster::{Cluster, ClusterResources, LocalNode};
 use self::control::act::StepExecutor;
 use self::control::base_backup::BaseBackupClient;
@@ -740,7 +741,13 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
     );
     tasks.spawn("password", Arc::clone(&database.app_password).maintain_password_files());
     tasks.spawn("postgres tls", Arc::clone(&database.tls).run());
+    tasks.spawn("other site", cluster::site::poll::poll_other_site(Arc::clone(cluster)));
+    tasks.spawn("site admission", database::site::maintain_admission(Arc::clone(cluster), Arc::clone(&database.local)));
     if cluster.local_node.holds_database() {
+        tasks.spawn(
+            "site configuration",
+            database::site::follow_writer(Arc::clone(cluster), Arc::clone(&database.local), Arc::clone(&database.app_password)),
+        );
         tasks.spawn(
             "slots",
             database::slots::maintain_physical_slots(

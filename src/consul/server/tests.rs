@@ -60,6 +60,7 @@ pub(crate) fn assignment(generation: u64, node: NodeId, opened: bool) -> Assignm
         commit_sets: vec![SyncStandbySet::none()],
         opened,
         since_opened: Vec::new(),
+        site: None,
     }
 }
 

@@ -46,6 +46,7 @@ const FORMAT_1: &[(&str, Option<&str>, usize)] = &[
     ("Datagram", None, 9),
     ("UserSlotsReport", None, 3),
     ("HistoryEvent", None, 5),
+    ("Assignment", None, 11),
 ];
 
 /// Whether this process writes format 2. The flag is global because a process is one node, and the components that

@@ -229,6 +229,8 @@ gates! {
     ReadLag = [0, 24, 0],
     /// Replicas. An older member cannot decode their member records.
     Replicas = [0, 24, 0],
+    /// A pair of sites. An older member would drop the site's state from the assignment, and promote a receiver.
+    Sites = [0, 24, 0],
 }
 
 impl Gate {

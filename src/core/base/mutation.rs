@@ -115,6 +115,20 @@ pub enum Mutation {
     UpgradeAfterFailover,
     /// The node that keeps the former version no longer counts as a data node, so that L24 applies (L35).
     ForgetHeldBackNode,
+
+    /// A site offers its term to the other while its primary may still run (L38).
+    OfferBeforeStop,
+    /// A site takes over without the WAL that the other has resigned with (L38).
+    TakeOverWithoutWal,
+    /// A site writes again although the other has not refused its offer (L38).
+    WithdrawUnrefusedOffer,
+    /// A writing site goes on although the other has a later term (L38).
+    IgnoreLaterTerm,
+    /// Both sites of a pair create odd and even timelines (L38).
+    ShareTimelinesBetweenSites,
+    /// A failover ranks WAL on a timeline that a forced promotion has abandoned (L38).
+    CountAbandonedTimelines,
+
     // The following mutations show only with real processes. Each one exercises a checker of `hasup chaos`.
     /// Commits wait for no standby, regardless of the assignment (I1).
     CommitAlone,

@@ -40,6 +40,9 @@ pub enum InitRequest {
         /// Whether the cluster starts from the restore that `hasup start --from` has prepared. Since 0.14.0.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         restore: bool,
+        /// The cluster that the new one follows as a second site. Since 0.24.0.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        follow: Option<FollowedSite>,
     },
     /// Join an existing cluster.
     Join {
@@ -51,6 +54,16 @@ pub enum InitRequest {
         /// The cluster options given to `hasup join`, which must match those of the cluster.
         options: BTreeMap<String, String>,
     },
+}
+
+/// The cluster that `hasup start --follow` names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowedSite {
+    /// The members to contact, as `host:port` of their peer port, in the order to try.
+    pub targets: Vec<String>,
+    /// A join token of that cluster.
+    #[serde(serialize_with = "Secret::serialize_exposed")]
+    pub token: Secret,
 }
 
 /// The error for a node's initialization request or failure record that cannot be saved or read.

@@ -7,13 +7,14 @@
 mod candidate;
 mod obstacles;
 mod rate_limit;
+mod sites;
 mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use hasup_base::mutation::Mutation;
-use hasup_base::types::{Generation, NodeId, Timeline};
+use hasup_base::types::{Generation, NodeId, Timeline, WalPosition};
 pub use obstacles::PassedOver;
 pub use rate_limit::failover_needs_operator;
 
@@ -110,6 +111,8 @@ pub enum AssignmentWaitReason {
     },
     /// In a cluster without a database, the new active node has not confirmed its lease yet.
     ActiveNodeLease,
+    /// No eligible node has reported the WAL with which this site has taken over (L38).
+    RequiredWal,
 }
 
 impl fmt::Display for AssignmentWaitReason {
@@ -154,6 +157,9 @@ impl fmt::Display for AssignmentWaitReason {
                 write!(f, "a node that can become active. {} cannot: {because}", node.display_name())
             }
             Self::ActiveNodeLease => f.write_str("the new active node to confirm its lease"),
+            Self::RequiredWal => f.write_str(
+                "a node with the last WAL of the other site. If those nodes are lost, run `hasup site promote --accept-loss`",
+            ),
             Self::CommitSetSettles => f.write_str("the new synchronous standbys to take effect"),
             Self::MajorUpgrade => f.write_str("the conversion of the database to a new major version of PostgreSQL"),
             Self::RaftVoters => f.write_str("Raft's voters to change"),
@@ -228,7 +234,7 @@ impl LeaderPlanner<'_> {
         }
         if let Some(active) = holder {
             if self.is_revoked_by_any_node() {
-                if active.is_primary {
+                if active.is_primary || self.a.receives() {
                     return self.plan_renewal();
                 }
                 // The node is not a primary yet. Either the other voters grant it the lease, or they revoke the
@@ -364,6 +370,10 @@ impl LeaderPlanner<'_> {
     // ---- The active node is healthy. ----
 
     fn plan_reconfiguration(&self, active: ActiveNodeReport) -> LeaderPlan {
+        if self.a.receives() && !self.a.opened {
+            // A receiver establishes its assignment itself (L38).
+            return voters::plan_raft_leadership_transfer(self).unwrap_or_default();
+        }
         let is_changing = !self.a.opened || self.a.commit_sets.len() > 1;
         if is_changing && let Some(assigned) = self.complete_sync_set_change(&active) {
             return assigned;
@@ -372,6 +382,7 @@ impl LeaderPlanner<'_> {
             return voters::plan_voter_change_completion(self, &active);
         }
         if self.view.has_database
+            && !self.a.receives()
             && let Some(assigned) = self.start_sync_set_change(&active)
         {
             return assigned;
@@ -427,8 +438,12 @@ impl LeaderPlanner<'_> {
         if !(active.may_open && active.generation >= self.a.promoted && has_one_set) {
             return None;
         }
-        let opened =
+        let mut opened =
             Assignment { opened: true, since_opened: Vec::new(), commit_sets: vec![newest.clone()], ..self.a.clone() };
+        if let Some(site) = &mut opened.site {
+            // From now on, L11 covers the WAL that the other site has handed over.
+            site.required_wal = None;
+        }
         let name = self.a.node.display_name();
         let fact = match self.view.has_database {
             true => format!("{name} is the primary, and enough standbys have its WAL up to the promotion"),
@@ -592,6 +607,10 @@ impl LeaderPlanner<'_> {
     /// Plans a failover. A majority of voters must have revoked the generation and enough standbys must have reported
     /// their WAL position (L11). The new active node is then chosen by L12.
     fn plan_failover(&self, assigned: &mut LeaderPlan) {
+        if let Some(a) = sites::without_preserved_commits(self) {
+            return LeaderPlanner { a: &a, ..*self }.plan_failover(assigned);
+        }
+
         let generation = self.a.generation;
         if !self.is_revoked_by_majority() {
             if self.is_revoked_by_any_node() {
@@ -626,6 +645,9 @@ impl LeaderPlanner<'_> {
             return;
         }
         match candidate::choose_active_node(self, &answers) {
+            Ok(node) if answers.get(&node).is_some_and(|answer| self.a.lacks_required_wal(answer.position)) => {
+                assigned.waiting_on.push(AssignmentWaitReason::RequiredWal);
+            }
             Ok(node) => *assigned = self.assign_active_role(node, &answers),
             Err(_) if self.view.goals.pause.is_some() => {
                 assigned.waiting_on.push(AssignmentWaitReason::Pause { node: self.a.node });
@@ -663,7 +685,7 @@ impl LeaderPlanner<'_> {
             // The WAL of a replica counts for nothing (L37).
             let data = report.data.filter(|data| data.is_intact && member.capabilities().holds_data)?;
             let position = match self.view.has_database {
-                true => data.stated.filter(|stated| stated.under >= self.a.generation)?.position,
+                true => self.counted(data.stated.filter(|stated| stated.under >= self.a.generation)?.position),
                 false => {
                     let runs_services = matches!(report.state, NodeState::ActiveMinority | NodeState::Demoting);
                     (self.has_revoked(node) && !runs_services).then_some(self.a.start)?
@@ -673,6 +695,14 @@ impl LeaderPlanner<'_> {
             Some((node, answer))
         };
         self.reports().filter_map(answer).collect()
+    }
+
+    /// Returns the position by which a node ranks. WAL on an abandoned timeline counts as none (L38).
+    fn counted(&self, position: WalPosition) -> WalPosition {
+        match self.view.mutations.is_active(Mutation::CountAbandonedTimelines) {
+            true => position,
+            false => self.a.counted_position(position),
+        }
     }
 
     fn assign_active_role(&self, node: NodeId, answers: &BTreeMap<NodeId, PositionReport>) -> LeaderPlan {
@@ -686,14 +716,16 @@ impl LeaderPlanner<'_> {
             node,
             incarnation: answer.incarnation,
             promoted: generation,
-            timeline: self.next_timeline(),
+            timeline: self.highest_timeline().next(),
             start: answer.position,
             why,
             voter_sets: self.a.voter_sets.clone(),
             commit_sets: vec![self.initial_sync_set(node, answers)],
             opened: false,
             since_opened,
+            site: None,
         };
+        let assignment = sites::adapt_to_site(self, assignment);
 
         let passed_over = obstacles::passed_over_nodes(self, answers, node);
         let of_obstacles: Vec<String> = passed_over
@@ -735,8 +767,9 @@ impl LeaderPlanner<'_> {
                 self.a.node.display_name()
             ));
         }
+        let role = if assignment.receives() { "the receiver" } else { "active" };
         let step = format!(
-            "{node} becomes active under generation {generation}, timeline {}",
+            "{node} becomes {role} under generation {generation}, timeline {}",
             assignment.timeline,
             node = node.display_name()
         );
@@ -768,13 +801,13 @@ impl LeaderPlanner<'_> {
         }
     }
 
-    /// Returns a timeline ID above all assigned and reported ones, so that only one node ever creates each timeline
-    /// (L13).
-    fn next_timeline(&self) -> Timeline {
+    /// Returns the highest of all assigned and reported timelines. The next promotion gets a higher one, so that only one
+    /// node ever creates each timeline (L13).
+    fn highest_timeline(&self) -> Timeline {
         let reported = self.reports().filter_map(|(_, _, report)| report.data).flat_map(|data| {
             [data.position, data.stated.map(|stated| stated.position)].into_iter().flatten().map(|at| at.timeline)
         });
-        reported.chain(self.reserved_timeline()).max().unwrap_or_default().next()
+        reported.chain(self.reserved_timeline()).max().unwrap_or_default()
     }
 
     /// Returns the assignment's timeline, which stays reserved even if no node reports WAL on it (L13).

@@ -1,10 +1,12 @@
 //! Each node's decision logic for following the assignment: `decide(&NodeView) -> NodePlan`.
 //!
 //! A node either holds the active role under the newest assignment (module `active`) or supports the node that does
-//! (module `non_active`). No state is kept between calls: each call compares the observed state with the desired one.
+//! (module `non_active`). At a site that does not write, the assigned node only receives WAL (module `receiver`). No
+//! state is kept between calls: each call compares the observed state with the desired one.
 
 mod active;
 mod non_active;
+mod receiver;
 mod wal_fetch;
 
 use std::collections::BTreeSet;
@@ -17,6 +19,7 @@ use super::persistent_state::DataState;
 use super::plan::{NodePlan, NodeWaitReason, Step};
 use super::record::ResignReason;
 use super::replica::ReplicaReport;
+use super::site::reaction::next_change;
 use super::state::NodeState;
 use super::view::HeldRole;
 use super::view::{MembershipStatus, NodeView, PostgresJob, RecordedAddressStatus};
@@ -61,10 +64,18 @@ pub fn decide(view: &NodeView) -> NodePlan {
             if view.persistent.acknowledged > record.assignment.generation {
                 // This node has acted on a newer assignment than its store holds, so the stored one must be ignored.
                 draft.add_wait_reason(NodeWaitReason::StoreCatchUp { generation: view.persistent.acknowledged });
-            } else if is_holder {
-                active::ActivePlanner { view, record, a: &record.assignment }.decide(&mut draft);
-            } else {
-                non_active::NonActivePlanner { view, a: &record.assignment }.decide(&mut draft);
+                return draft.finish();
+            }
+
+            let a = &record.assignment;
+            match a.site.as_deref() {
+                _ if !is_holder => non_active::NonActivePlanner { view, a }.decide(&mut draft),
+                Some(site) if site.receives => receiver::ReceiverPlanner { view, record, a, site }.decide(&mut draft),
+                Some(_) | None => active::ActivePlanner { view, record, a }.decide(&mut draft),
+            }
+            if let Some(change) = next_change(view) {
+                // This comes first, so that a step that keeps failing cannot hold it up.
+                draft.steps.insert(0, Step::ChangeSite(Box::new(change)));
             }
         }
     }

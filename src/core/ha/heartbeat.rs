@@ -193,7 +193,7 @@ pub struct ActiveNodeReport {
     pub record: u64,
     /// The newest generation for which a majority has granted the node a lease.
     pub leased: Generation,
-    /// Whether PostgreSQL is the primary.
+    /// Whether PostgreSQL is the primary or, on a receiver, complete and on the assigned timeline (L38).
     pub is_primary: bool,
     /// Whether the assignment can be established: k members of the newest synchronous standby set hold all WAL up to
     /// the promotion, or k is 0 (L16).

@@ -8,12 +8,13 @@
 //! - [`placement`] moves Raft leadership off a node that a majority cannot connect to, as [`links`] shows.
 //! - [`heartbeat`] is the lease protocol, and [`quorum`] decides which nodes suffice.
 //! - [`zones`] says which standbys count under `durability=two_zones`, and what the loss of a zone would cost.
+//! - [`site`] decides which of two paired clusters writes.
 //! - [`operations`] decides which of the operators' operations may overlap, and the steps of each.
 //! - [`formation`] decides which of several empty servers founds a cluster.
 //! - [`epoch`] and [`recovery`] cover a recovery after quorum loss, and [`why`] explains decisions to operators.
 //!
 //! Effects are deliberately absent: no clock, disk, network, randomness or logging. The real node and the simulator run
-//! the same code. Comments cite rules as L1 to L36, which `src/manual/protocol.md` defines.
+//! the same code. Comments cite rules as L1 to L38, which `src/manual/protocol.md` defines.
 //!
 //! A check for a deliberate bug ([`hasup_base::mutation`]) stands in a small function that is named after the real
 //! rule. A release build has no such bugs, so some of these functions return a constant there.
@@ -40,6 +41,7 @@ pub mod quorum;
 pub mod readiness;
 pub mod recovery;
 pub mod replica;
+pub mod site;
 pub mod state;
 pub mod suitability;
 pub mod switchover;

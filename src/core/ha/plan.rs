@@ -8,6 +8,7 @@ use hasup_base::types::{BootTime, ClusterEpoch, Generation, NodeId, Timeline, Wa
 
 use super::heartbeat::LeaseIntent;
 use super::record::{ResignReason, SwitchoverGoal};
+use super::site::reaction::SiteChange;
 use super::state::NodeState;
 use super::view::HeldRole;
 use super::view::{PostgresJob, ReplicationSource, SyncStandbyNames};
@@ -115,6 +116,8 @@ pub enum Step {
     ExtendMinorityServices,
     /// End the period in which services run without quorum.
     EndMinorityServices,
+    /// Propose a change of the site's state, without waiting for the result (L38).
+    ChangeSite(Box<SiteChange>),
 }
 
 impl Step {
@@ -145,7 +148,8 @@ impl Step {
             | Self::StopServices { .. }
             | Self::StartMinorityServices { .. }
             | Self::ExtendMinorityServices
-            | Self::EndMinorityServices => None,
+            | Self::EndMinorityServices
+            | Self::ChangeSite(_) => None,
         }
     }
 }
@@ -190,6 +194,7 @@ impl fmt::Display for Step {
             Self::StartMinorityServices { .. } => f.write_str("start the services that run without quorum"),
             Self::ExtendMinorityServices => f.write_str("extend the deadline of the services that run without quorum"),
             Self::EndMinorityServices => f.write_str("stop the services that run without quorum"),
+            Self::ChangeSite(_) => f.write_str("change the state of this site"),
         }
     }
 }
@@ -287,6 +292,37 @@ pub enum NodeWaitReason {
     Majority,
     /// The active node's services are stopping for a handover.
     ServicesStop,
+    /// The receiver waits for something that concerns the other site (L38).
+    OtherSite(SiteWait),
+    /// The receiver is not on the writing site's timeline yet.
+    Receiver { node: NodeId },
+}
+
+/// What the receiver of a site waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SiteWait {
+    /// The writing site has no primary, or does not respond.
+    Source,
+    /// The other site has resigned, and its last WAL is on its way.
+    OfferedWal,
+    /// This site has stopped for a switchover.
+    Takeover,
+    /// This site must learn that the other has not taken over.
+    Confirmation,
+    /// Both sites were promoted by force.
+    Operator,
+}
+
+impl fmt::Display for SiteWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Source => "the primary of the other site to respond",
+            Self::OfferedWal => "the last WAL of the other site, which has resigned",
+            Self::Takeover => "the other site to take over or refuse",
+            Self::Confirmation => "the other site to confirm that it has not taken over",
+            Self::Operator => "an operator: both sites were promoted by force. `hasup site` says what to do",
+        })
+    }
 }
 
 impl fmt::Display for NodeWaitReason {
@@ -351,6 +387,8 @@ impl fmt::Display for NodeWaitReason {
                 None => f.write_str("the switchover"),
             },
             Self::ServicesStop => f.write_str("the services to stop"),
+            Self::OtherSite(wait) => wait.fmt(f),
+            Self::Receiver { node } => write!(f, "{} to follow the other site", node.display_name()),
             Self::Guard => f.write_str("the guard to answer"),
             Self::StoppedInPause => f.write_str(
                 "the end of the pause: PostgreSQL was stopped here by hand, or has crashed, and stays stopped. \

@@ -125,6 +125,9 @@ pub fn may_lack_commits(
     answers: &BTreeMap<NodeId, PositionReport>,
     position: WalPosition,
 ) -> bool {
+    if current.lacks_required_wal(position) {
+        return true;
+    }
     let rank = |position: WalPosition| (position.timeline, position.lsn);
     let mut chain: Vec<PriorAssignment> = current.since_opened.clone();
     chain.push(current.to_prior());
@@ -239,6 +242,7 @@ mod tests {
             commit_sets: sets,
             opened,
             since_opened: vec![],
+            site: None,
         }
     }
 

@@ -15,6 +15,7 @@ use super::event_details::EventDetails;
 use super::pause::Pause;
 use super::planned_switchover::PlannedSwitchover;
 use super::quorum::majority_of;
+use super::site::Site;
 
 /// A type that the store keeps as a named record, in JSON. New fields need `#[serde(default)]`.
 pub trait StoredRecord: Serialize + DeserializeOwned {
@@ -114,6 +115,9 @@ pub struct Assignment {
     pub opened: bool,
     /// The earlier assignments, back to and including the last established one. Empty once this one is established.
     pub since_opened: Vec<PriorAssignment>,
+    /// The cluster's state in a pair of sites (L38). Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Box<Site>>,
 }
 
 impl Assignment {
@@ -124,7 +128,8 @@ impl Assignment {
             node: self.node,
             incarnation: self.incarnation,
             commit_sets: self.commit_sets.clone(),
-            opened: self.opened,
+            // A receiver acknowledges no commit.
+            opened: self.opened && !self.receives(),
         }
     }
 
@@ -138,9 +143,14 @@ impl Assignment {
 
     /// Returns whether the WAL that ends at `own` is known to be a prefix of the longer WAL that ends at `other` (L13).
     pub fn is_wal_prefix(&self, own: WalPosition, other: WalPosition) -> bool {
-        let is_before_promotion =
-            other.timeline == self.timeline && own.timeline == self.start.timeline && own.lsn <= self.start.lsn;
+        let is_before_promotion = other.timeline == self.timeline && self.is_before_promotion(own);
         (own.timeline == other.timeline && own.lsn < other.lsn) || is_before_promotion
+    }
+
+    /// Returns whether WAL that ends at `position` is known to precede this assignment's timeline. A receiver's does not
+    /// start where that node was chosen.
+    pub fn is_before_promotion(&self, position: WalPosition) -> bool {
+        !self.receives() && position.timeline == self.start.timeline && position.lsn <= self.start.lsn
     }
 
     /// Returns the node of the last established assignment, or of the cluster epoch's first one if none was
@@ -775,6 +785,8 @@ pub enum EventKind {
     Restored,
     /// A step of an upgrade to another major version of PostgreSQL.
     MajorUpgrade,
+    /// The cluster was paired with another site or unpaired, or its part in the pair has changed.
+    Site,
 }
 
 impl EventKind {
@@ -813,6 +825,7 @@ impl EventKind {
             Self::Backup => "backup",
             Self::Restored => "restored",
             Self::MajorUpgrade => "major_upgrade",
+            Self::Site => "site",
         }
     }
 }

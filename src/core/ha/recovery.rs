@@ -119,12 +119,15 @@ pub fn assignment_after_recovery(
 ) -> Assignment {
     let timeline = before.map_or(Timeline(1), |record| record.timeline);
     let generation = before.map_or(Generation(0), |record| record.generation).max(heard).next();
+    let site = before.and_then(|record| record.site.as_deref());
+    let skipped = timeline_after_recovery(before);
     Assignment {
         generation,
         node,
         incarnation,
         promoted: generation,
-        timeline: timeline_after_recovery(before),
+        // At a paired site, the survivor is only a receiver at first (L38).
+        timeline: if site.is_some() { timeline } else { skipped },
         // With LSN 0, no other node can replicate until it has compared timeline histories or taken a base backup.
         start: WalPosition { timeline, lsn: Lsn(0) },
         why: AssignmentReason::Bootstrap,
@@ -132,6 +135,7 @@ pub fn assignment_after_recovery(
         commit_sets: vec![SyncStandbySet::none()],
         opened: false,
         since_opened: Vec::new(),
+        site: site.map(|site| Box::new(site.after_recovery(skipped))),
     }
 }
 

@@ -35,6 +35,8 @@ pub struct NodeView {
     pub kind: MemberKind,
     /// On a replica, the node to stream from, as its [`SourceChooser`](super::replica::SourceChooser) has chosen it.
     pub replica_source: Option<NodeId>,
+    /// In a pair of sites, the latest report of the other one (L38).
+    pub other_site: Option<super::site::OtherSite>,
     /// The protocol's timeouts and intervals.
     pub timing: ProtocolTiming,
     /// The deliberate bug that a test has enabled, if any.
@@ -451,6 +453,8 @@ pub struct ClusterView {
     pub has_database: bool,
     /// Whether an even number of members all vote, as Consul's servers do (L32).
     pub allows_even_voters: bool,
+    /// Whether no node may have held the lease for so long that an operator could have promoted the other site (L38).
+    pub was_unattended: bool,
 }
 
 /// The Raft leader's view of one member, as input for assignment decisions.

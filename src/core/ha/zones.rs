@@ -193,6 +193,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet { members: members.collect(), k: 1 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let view = ZoneView {
             zones: &zones(layout),

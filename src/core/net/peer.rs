@@ -9,11 +9,12 @@
 //! link.rs        one persistent connection to one member for one protocol
 //! dial.rs        tries a member's addresses, the last working one first, and verifies the peer's identity
 //! join/          token, request, grant, refusals; the reachability check of a joining node
+//! site.rs        the messages between two paired clusters
 //! ```
 //!
 //! ALPN selects the protocol of a connection before the certificate is examined: `hasup-raft/1` and `hasup-bulk/1` need
-//! a cluster certificate that names a current member; `hasup-join/1` needs none and can only request to join. With a
-//! certificate of a former member, even from a retired CA, a client learns that it is out.
+//! a cluster certificate that names a current member; `hasup-join/1` needs none and can only request to join, or carry the
+//! encrypted messages of a paired cluster. With a certificate of a former member, even from a retired CA, a client learns that it is out.
 //!
 //! Design decisions:
 //! - The server sends the first frame (a welcome). In TLS 1.3 a client learns of a rejected certificate only by
@@ -31,6 +32,7 @@ pub mod join;
 mod link;
 pub mod message;
 pub mod server;
+pub mod site;
 #[cfg(test)]
 mod tests;
 

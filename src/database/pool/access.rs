@@ -14,8 +14,8 @@ use crate::POOL_ROLE;
 
 /// The roles that no other machine can use through the pool. A rule that names only these needs no translation.
 /// PgBouncer has a built-in user `pgbouncer`, whose password is empty in older versions.
-const RESERVED_ROLES: [&str; 6] =
-    [POOL_ROLE, "pgbouncer", "postgres", "hasup_replication", "hasup_fetch", "hasup_rewind"];
+const RESERVED_ROLES: [&str; 7] =
+    [POOL_ROLE, "pgbouncer", "postgres", "hasup_replication", "hasup_fetch", "hasup_rewind", "hasup_site"];
 const ALL: &str = "all";
 const ALL_NETWORKS: [&str; 2] = ["0.0.0.0/0", "::/0"];
 /// The source addresses of programs on the node. As at the local port, only PostgreSQL applies rules to them.

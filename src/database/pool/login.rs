@@ -94,7 +94,7 @@ pub fn create_function_sql() -> String {
     let body = format!(
         "{REJECT_LOGIN_SQL}; select rolname::text, rolpassword from pg_catalog.pg_authid \
          where session_user = '{POOL_ROLE}' and rolname = $1::name and rolcanlogin and not rolsuper \
-         and rolname not in ('{POOL_ROLE}', 'hasup_replication', 'hasup_fetch', 'hasup_rewind') \
+         and rolname not in ('{POOL_ROLE}', 'hasup_replication', 'hasup_fetch', 'hasup_rewind', 'hasup_site') \
          and rolpassword <> '' and coalesce(rolvaliduntil > now(), true) \
          and has_database_privilege(oid, current_database(), 'connect')"
     );

@@ -21,7 +21,7 @@ use super::config::adopted_tls::AdoptedTls;
 use super::config::operator_tls;
 use super::config::required_settings::SettingsCheckCache;
 use super::config::settings::{
-    self, DynamicSettings, FETCH_ROLE, SslPaths, StaticSettings, SyncStandbyNamesSetting, UpstreamConfig,
+    self, DynamicSettings, FETCH_ROLE, SITE_ROLE, SourceServer, SslMode, SslPaths, StaticSettings, SyncStandbyNamesSetting, UpstreamConfig,
     conninfo_generation, parse_dynamic, render_config, render_dynamic,
 };
 use super::controldata::{ControlData, shutdown_checkpoint};
@@ -154,6 +154,14 @@ impl Postgres {
         // If the file cannot be examined, libpq reports why.
         let passfile = Some(self.setup.layout.nodes_passfile()).filter(|path| exists(path).unwrap_or(true));
         SslPaths { passfile, ..self.setup.settings.ssl.clone() }
+    }
+
+    /// Returns the credentials that this node presents to `source`.
+    pub fn ssl_for(&self, source: &SourceServer) -> SslPaths {
+        match source.ssl_mode {
+            SslMode::OtherSite => SslPaths { passfile: Some(self.setup.layout.site_passfile()), ..self.ssl() },
+            SslMode::VerifyCa | SslMode::VerifyFull => self.ssl(),
+        }
     }
 
     /// Returns a warning if clients cannot connect to this node because a TLS file of an adopted cluster is missing.
@@ -383,7 +391,7 @@ impl Postgres {
         self.remove_replication_keys(Some(follow.generation))?;
         layout.make_dir(&layout.generation_dir(follow.generation))?;
         let ssl = self.replication_ssl_paths(follow);
-        let own = self.ssl();
+        let own = self.ssl_for(&follow.source);
         let own = own.secret_path();
         let content = zeroize::Zeroizing::new(fs::read(own).map_err(file_error("read", own))?);
         layout.write_volatile(ssl.secret_path(), &content)?;
@@ -397,7 +405,7 @@ impl Postgres {
 
     fn replication_ssl_paths(&self, follow: &UpstreamConfig) -> SslPaths {
         let folder = self.setup.layout.generation_dir(follow.generation);
-        self.ssl().with_secret(folder.join(follow.identity.key_file()))
+        self.ssl_for(&follow.source).with_secret(folder.join(follow.identity.key_file()))
     }
 
     /// Returns whether this standby is configured to follow the generation of `follow`, but with another address,
@@ -415,7 +423,7 @@ impl Postgres {
         let has_other_key = || {
             let keys = fs::read(self.replication_ssl_paths(follow).secret_path())
                 .ok()
-                .zip(fs::read(self.ssl().secret_path()).ok());
+                .zip(fs::read(self.ssl_for(&follow.source).secret_path()).ok());
             keys.is_some_and(|(copy, own)| copy != own)
         };
         conninfo_generation(&told.primary_conninfo) == Some(follow.generation)
@@ -641,7 +649,7 @@ impl Postgres {
         let end = session.value("report the end of its WAL", "select pg_current_wal_insert_lsn()", left()).await?;
         let replayed = format!(
             "select coalesce(min(replay_lsn) >= '{end}', true) from pg_stat_replication \
-             where state = 'streaming' and usename <> '{FETCH_ROLE}'"
+             where state = 'streaming' and usename not in ('{FETCH_ROLE}', '{SITE_ROLE}')"
         );
         let replayed_by = Instant::now() + STANDBY_REPLAY_TIMEOUT.min(left());
         while Instant::now() < replayed_by
@@ -803,7 +811,7 @@ select case
 end
 from (select size - pg_wal_lsn_diff(lsn, '0/0') % size as free,
     (select coalesce(max(pg_wal_lsn_diff(lsn, flush_lsn)), 0) from pg_stat_replication
-     where state = 'streaming' and usename <> 'hasup_fetch') as behind
+     where state = 'streaming' and usename not in ('hasup_fetch', 'hasup_site')) as behind
   from (select pg_current_wal_insert_lsn() as lsn, pg_size_bytes(current_setting('wal_segment_size')) as size) as log) as segment";
 
 /// Timeout for one query during a promotion.

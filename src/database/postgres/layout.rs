@@ -123,6 +123,16 @@ impl PostgresLayout {
         self.config_dir().join("nodes.pgpass")
     }
 
+    /// Returns the path of the password file for the other site of a pair. That site is admitted while it exists.
+    pub fn site_passfile(&self) -> PathBuf {
+        self.config_dir().join("site.pgpass")
+    }
+
+    /// Returns the path of the other site's CA certificates.
+    pub(crate) fn site_ca_file(&self) -> PathBuf {
+        self.config_dir().join("site-ca.crt")
+    }
+
     /// Returns the path of the CA certificates with which clients verify the servers if those may present a certificate
     /// from another CA.
     pub fn servers_ca_file(&self) -> PathBuf {

@@ -43,6 +43,7 @@ pub mod node_local_files;
 pub mod node_setup;
 pub mod observe;
 pub mod offline_recovery;
+pub mod other_site;
 pub mod packages;
 pub mod pages;
 pub mod password;

@@ -39,7 +39,7 @@ const BACKUP_FUNCTIONS: [&str; 4] = [
 
 /// Settings stored on the role that reads files for rewinds and base backups, as its sessions cannot set them all
 /// themselves. A login event trigger may fail for an unprivileged role. Both settings exist since PostgreSQL 17.
-const REWIND_SETTINGS: [&str; 2] = ["event_triggers=off", "transaction_timeout=0"];
+pub(crate) const REWIND_SETTINGS: [&str; 2] = ["event_triggers=off", "transaction_timeout=0"];
 
 /// Returns an SQL condition that is true if this hasup version has run [`create_roles`].
 fn is_provisioned_sql() -> String {

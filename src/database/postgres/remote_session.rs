@@ -57,7 +57,7 @@ pub(crate) async fn open(
     };
     let tls = RustlsConnectorFactory(Arc::new(tls));
     config
-        .user(role)
+        .user(source.role_for(role))
         .dbname("postgres")
         .application_name(application)
         .options(format!("{REMOTE_SESSION_OPTIONS}{}", session_settings::session_options(0, false)))

@@ -10,7 +10,7 @@ use rustix::process::Pid;
 use tokio::time::{Instant, sleep};
 
 use crate::client::PgSession;
-use crate::config::settings::{FETCH_ROLE, REPLICA_NAME_PREFIX, REPLICATION_ROLE};
+use crate::config::settings::{FETCH_ROLE, REPLICA_NAME_PREFIX, REPLICATION_ROLE, SITE_ROLE};
 use crate::control::terminate_replay_blockers_query;
 use crate::{PgError, Postgres, client_socket};
 
@@ -152,11 +152,12 @@ impl Drop for RecyclingPause<'_> {
 ///
 /// # Errors
 /// Fails if PostgreSQL does not respond.
-pub async fn disconnect_replicas(postgres: &Postgres) -> Result<(), PgError> {
+pub async fn disconnect_replicas(postgres: &Postgres, keeps_other_site: bool) -> Result<(), PgError> {
     // A sender whose replica has stopped reading blocks in sending its error message, until the next signal.
     let terminate = format!(
         "select pg_terminate_backend(pid) from pg_stat_replication \
-         where usename = '{FETCH_ROLE}' and starts_with(application_name, '{REPLICA_NAME_PREFIX}')"
+         where usename = '{FETCH_ROLE}' and starts_with(application_name, '{REPLICA_NAME_PREFIX}') \
+            or usename = '{SITE_ROLE}' and not {keeps_other_site}"
     );
     let signal_until_gone = async |session: &mut PgSession, limit| {
         for _ in 0..REPLICA_SIGNALS_MAX {

@@ -14,15 +14,16 @@ use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::optional;
 use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, Lsn, NodeId, Timeline, WalPosition, hex};
 use hasup_data_dir::identity::SavedNodeIdentity;
-use hasup_data_dir::init_request::require_fit_as_first_node;
+use hasup_data_dir::init_request::{FollowedSite, require_fit_as_first_node};
 use hasup_ha::event_details::EventDetails;
 use hasup_ha::options;
 use hasup_ha::record::{
     Assignment, AssignmentReason, ClusterIdentity, ClusterOptions, ClusterSecrets, DecisionExplanation, EventKind,
     HistoryEvent, MemberKind, SyncStandbySet,
 };
+use hasup_ha::site::Site;
 use hasup_net::tls::{NodeCredentials, NodeIdentity, NodePrivateKeys};
-use hasup_node::{FIRST_NODE_PRIORITY, Node};
+use hasup_node::{FIRST_NODE_PRIORITY, Node, Pairing, PairingGrant};
 use hasup_postgres::Postgres;
 use hasup_postgres::adopt::{AdoptionError, AdoptionPlan};
 use hasup_postgres::config::cluster_settings;
@@ -37,7 +38,7 @@ use hasup_store::request_id;
 use hasup_store::tables::{Command, CommandReply, NewMember, Proposal, ReplicatedState, agent_cluster};
 
 use super::prepared_restore::PreparedRestore;
-use super::{certificate_hosts, random_bytes};
+use super::{certificate_hosts, follow, random_bytes};
 
 /// The node ID of a cluster's first member.
 const FIRST_NODE_ID: NodeId = NodeId(1);
@@ -47,6 +48,15 @@ const INITDB_TIMEOUT: Duration = Duration::from_secs(600);
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one write to the store. Installing a million restored keys takes seconds.
 const STORE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The source of a new cluster's data.
+pub(super) enum Origin<'a> {
+    /// A new or adopted database, or none.
+    Database,
+    Restore(&'a PreparedRestore),
+    /// Another cluster, whose second site this one becomes.
+    Follow(Box<PairingGrant>),
+}
 
 /// Returns the path of the file that holds the encrypted CA until it is written to the store.
 fn bootstrap_ca_path(data_dir: &Path) -> PathBuf {
@@ -72,6 +82,7 @@ pub(super) async fn prepare_first_node(
     layout: &PostgresLayout,
     adopt: bool,
     restore: Option<&PreparedRestore>,
+    follow: Option<&FollowedSite>,
 ) -> anyhow::Result<SavedNodeIdentity> {
     require_fit_as_first_node(config)?;
     let adoption = if !config.has_database {
@@ -98,6 +109,10 @@ pub(super) async fn prepare_first_node(
     let keys = NodePrivateKeys::load_or_generate(&config.data_dir).context("create this node's keys")?;
     let (trust, authority) = NodeCredentials::for_new_cluster(keys, node, certificate_hosts(config), wall_now())
         .context("create the cluster's CA")?;
+    let postgres_major = match follow {
+        Some(followed) => Some(follow::pair(config, programs, followed, &cluster_id, trust.ca_certificates.concat()).await?),
+        None => None,
+    };
     trust.save(&config.data_dir).context("save this node's certificates")?;
     let mut sealed = authority.to_encrypted_record(&trust.cluster_secret).context("encrypt the CA's key")?;
     sealed.nodes_use_password = match &adoption {
@@ -109,19 +124,21 @@ pub(super) async fn prepare_first_node(
     if let Some(adoption) = adoption {
         tracing::info!(folder = %layout.pgdata.display(), version = adoption.major, "adopting the database");
         adoption.take_over(layout).context("adopt the database")?;
-    } else if config.has_database && !optional::exists(layout.pgdata.join("PG_VERSION"))? {
+    } else if config.has_database && follow.is_none() && !optional::exists(layout.pgdata.join("PG_VERSION"))? {
         tracing::info!(folder = %layout.pgdata.display(), version = programs.major, "creating a new PostgreSQL database");
         let settings = &config.postgres.settings;
         initdb(programs, layout, settings, INITDB_TIMEOUT).await.context("create a new PostgreSQL database")?;
     }
-    Node::mark_new_database_intact(&config.data_dir).context("save this node's promises to the cluster")?;
+    if follow.is_none() {
+        Node::mark_new_database_intact(&config.data_dir).context("save this node's promises to the cluster")?;
+    }
     let identity = SavedNodeIdentity {
         node_id: FIRST_NODE_ID,
         name: config.node_name.clone(),
         cluster_id,
         cluster_generation: 1,
         peers: Vec::new(),
-        postgres_major: None,
+        postgres_major,
         no_postgres: !config.has_database,
     };
     identity.save(&config.data_dir)?;
@@ -137,14 +154,16 @@ pub(super) async fn write_initial_cluster_records(
     changes: &BTreeMap<String, String>,
     postgres: &Postgres,
     is_agent: bool,
-    restore: Option<&PreparedRestore>,
+    origin: &Origin<'_>,
 ) -> anyhow::Result<()> {
-    let (timeline, system_identifier) = match config.has_database {
-        true => (
+    let restore = if let Origin::Restore(restore) = origin { Some(*restore) } else { None };
+    let (timeline, system_identifier) = match origin {
+        Origin::Follow(grant) => (grant.timeline, grant.system_identifier),
+        Origin::Database | Origin::Restore(_) if config.has_database => (
             read_newest_timeline_on_disk(postgres.programs(), postgres.layout()).await?,
             Some(system_identifier(&postgres.layout().pgdata).context("read which database this is")?),
         ),
-        false => Default::default(),
+        Origin::Database | Origin::Restore(_) => Default::default(),
     };
     if !consensus.is_initialized().await? {
         consensus.initialize_single().await.context("start the Raft group")?;
@@ -218,8 +237,19 @@ pub(super) async fn write_initial_cluster_records(
             }
             event.why.facts.push(format!("it is restored from a backup of cluster {}", restore.keys.header.cluster_id));
         }
-        propose(consensus, Command::SetAssignment { expected: 0, assignment: first_assignment(timeline) }, Some(event))
-            .await?;
+        let mut assignment = first_assignment(timeline);
+        if let Origin::Follow(grant) = origin {
+            let pairing = Pairing::new(&grant.secret, &trust.cluster_secret, grant.state.site.clone())?;
+            propose(consensus, Command::set_record(&state(), Some(&pairing)), None).await?;
+            // The access rules must be in force before the copy of the database admits its first client.
+            let shared = grant.postgres.clone();
+            propose(consensus, Command::SetSharedPostgres { expected: state().postgres.index, shared }, None).await?;
+
+            assignment = Assignment { timeline, ..assignment.with_site(Site::second(&grant.state.report, timeline)) };
+            event.why.facts.push(format!("it follows the cluster {}", grant.state.site.name));
+            event.why.step = format!("{} becomes the receiver under generation 1", config.node_name);
+        }
+        propose(consensus, Command::SetAssignment { expected: 0, assignment }, Some(event)).await?;
     }
     remove_durably(&founding).context("remove the local copy of the CA, which is in the store now")?;
     Ok(())
@@ -251,6 +281,7 @@ fn first_assignment(timeline: Timeline) -> Assignment {
         commit_sets: vec![SyncStandbySet::none()],
         opened: false,
         since_opened: Vec::new(),
+        site: None,
     }
 }
 

@@ -30,6 +30,7 @@ fn is_listen_error(error: &anyhow::Error) -> bool {
 pub fn classify(error: &anyhow::Error) -> InitFailureKind {
     let is_refusal = |cause: &(dyn std::error::Error + 'static)| {
         cause.is::<AdoptionError>()
+            || cause.is::<super::follow::PairingError>()
             || cause.is::<MissingStateError>()
             || matches!(cause.downcast_ref(), Some(TlsError::Missing { .. }))
             || matches!(cause.downcast_ref(), Some(LockError::AlreadyLocked { .. }))
@@ -93,7 +94,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let remembered = folder.path().join(SAVED_FLAGS_FILE);
         fs::write(&remembered, "witness = true\n").unwrap();
-        let begin = InitRequest::Start { options: BTreeMap::new(), adopt: false, restore: false };
+        let begin = InitRequest::Start { options: BTreeMap::new(), adopt: false, restore: false, follow: None };
         begin.save(folder.path(), None).unwrap();
         let lost = anyhow::Error::new(JoinError::NotReached { tried: "a".to_owned() }).context("join");
         record(folder.path(), &lost).unwrap();

@@ -20,6 +20,7 @@ use super::database_view::{query_local_activity, read_local_log};
 use super::major_upgrade::report::query_local_version;
 use super::restart::RollingRestarter;
 use super::salvage::list_salvage_for_peer;
+use super::site::service::SiteService;
 use crate::backup::{self, BackupParts};
 use crate::cluster::notice::PeerNotice;
 use crate::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};
@@ -73,6 +74,7 @@ pub(crate) struct PeerDispatcher {
     pool: Arc<ConnectionPool>,
     roles: Arc<RoleService>,
     restarter: Arc<RollingRestarter>,
+    site: SiteService,
 }
 
 impl PeerDispatcher {
@@ -102,6 +104,7 @@ impl PeerDispatcher {
             pool: Arc::clone(&links.pool),
             roles: Arc::clone(&links.roles),
             restarter: Arc::clone(restarter),
+            site: SiteService::new(cluster, &database.local, &database.app_password, &links.root, backup),
         }
     }
 
@@ -341,6 +344,14 @@ impl PeerServiceExtension for PeerDispatcher {
             }
         }
         .boxed()
+    }
+
+    fn pair(&self, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        async move { self.site.respond_to_pairing(&request).await }.boxed()
+    }
+
+    fn respond_to_site(&self, sealed: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>> {
+        async move { self.site.respond(&sealed).await }.boxed()
     }
 
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, Result<PeerResponse, PeerRefusal>> {

@@ -26,6 +26,7 @@ use crate::cluster::operations::{
 };
 use crate::cluster::pause::require_not_paused;
 use crate::cluster::replicas::is_replica;
+use crate::cluster::site::has_receiver;
 use crate::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name, with_member_names};
 use crate::database::LocalDatabase;
 use crate::database::cluster_settings::{ClusterSettingsSync, join_with_and};
@@ -85,22 +86,30 @@ impl RollingRestarter {
             )));
         }
         let of_active = reports.get(&active);
-        // Standbys can lower these settings only after the active node has.
-        let lowers = of_active.is_some_and(|report| !report.lowered.is_empty());
+        // Standbys can lower these settings only after the primary has. That of a receiver is at the other site.
+        let has_receiver = has_receiver(&state);
+        let lowers = !has_receiver && of_active.is_some_and(|report| !report.lowered.is_empty());
         let needs = |node: &NodeId| {
-            let is_due = |name: &str| !lowers || *node == active || !reports[node].lowered.iter().any(|it| it == name);
+            let awaits_primary = has_receiver || lowers && *node != active;
+            let is_due = |name: &str| !awaits_primary || !reports[node].lowered.iter().any(|it| it == name);
             let is_meant = all && (!lowers || *node == active);
             is_meant
                 || reports.get(node).is_some_and(|report| report.settings_applied_by_restart(of_active).any(is_due))
         };
         let waiting: Vec<NodeId> = reports.keys().copied().filter(|node| needs(node)).collect();
+        if waiting.is_empty() && has_receiver && of_active.is_some_and(|report| !report.lowered.is_empty()) {
+            return Ok(ActionResponse::unchanged(
+                "The lowered settings can take effect here only after a restart at the writing site. Run `hasup postgres \
+                 restart` there first",
+            ));
+        }
         if waiting.is_empty() {
             return Ok(ActionResponse::unchanged(format!(
                 "No setting waits for a restart. `--all` restarts PostgreSQL on all nodes in any case{}",
                 describe_refusals(&state, &reports)
             )));
         }
-        if reports.keys().all(|node| *node == active || is_replica(&state, *node)) {
+        if !has_receiver && reports.keys().all(|node| *node == active || is_replica(&state, *node)) {
             return Err(refusal_error(format!(
                 "{} is the only data node, so nobody can take over while its PostgreSQL restarts. Nothing was done. Run \
                  `systemctl stop hasup`, then `systemctl start hasup` there; clients are disconnected for some seconds",
@@ -304,7 +313,12 @@ impl RollingRestarter {
             }
         }
         let name = member_name(step.node, &state);
-        match step.action(state.assignment.as_ref().map(|record| record.node)) {
+        let action = match step.action(state.assignment.as_ref().map(|record| record.node)) {
+            // A switchover does not restart a receiver's PostgreSQL. It restarts like any standby's, and keeps its role.
+            _ if has_receiver(&state) => RestartAction::Perform(RestartKind::Standby),
+            action => action,
+        };
+        match action {
             RestartAction::Perform(RestartKind::Switchover) => {
                 let reports = self.cluster_settings.collect_settings_reports(state.postgres.index).await;
                 let of_active = reports.get(&step.node);
@@ -354,8 +368,9 @@ impl RollingRestarter {
             }
             if Instant::now() >= limit {
                 return Err(refusal_error(format!(
-                    "{} does not stream from the active node. `hasup status` there shows why; wait until it does",
-                    join_with_and(missing)
+                    "{} does not stream from the {}. `hasup status` there shows why; wait until it does",
+                    join_with_and(missing),
+                    if has_receiver(&self.cluster.store.state()) { "receiver" } else { "active node" }
                 )));
             }
             sleep(POLL_INTERVAL).await;
@@ -374,7 +389,8 @@ impl RollingRestarter {
         } else {
             heartbeats.peers.get(&record.node).map(|peer| peer.report.clone())
         };
-        let active = report.filter(|report| report.state == NodeState::Active).and_then(|report| report.active);
+        let expected = if record.receives() { NodeState::Standby } else { NodeState::Active };
+        let active = report.filter(|report| report.state == expected).and_then(|report| report.active);
         let Some(active) = active.filter(|_| record.opened) else { return vec![member_name(record.node, &state)] };
         let streams = |node: NodeId| node == record.node || active.streaming.iter().any(|member| member.node == node);
         let data = state.members.values().filter(|member| member.capabilities().holds_data);
@@ -454,12 +470,15 @@ impl RollingRestarter {
         let guard = self.guard.client().map_err(|error| format_error_chain(&error))?;
         guard.stop(StopMode::Fast { limit: STANDBY_STOP_TIMEOUT }).await.map_err(|error| format_error_chain(&error))?;
         self.database.invalidate_observations();
+        let assignment = self.cluster.store.state().assignment.clone();
+        let is_receiver = assignment.is_some_and(|it| it.receives() && it.node == self.cluster.local_node.me);
         let is_back = async {
-            // No commit waits for a replica, and a delayed one streams only after its delay.
+            // No commit waits for a replica, and a delayed one streams only after its delay. The source of a receiver may
+            // be down.
             let works = || {
                 let observation = self.database.last_observation();
                 let responds = observation.live_facts().is_some() && observation.process != before;
-                observation.is_streaming() || (responds && self.cluster.local_node.is_replica())
+                observation.is_streaming() || (responds && (self.cluster.local_node.is_replica() || is_receiver))
             };
             while self.guard.postgres_process() == before || !works() {
                 sleep(POLL_INTERVAL).await;
@@ -495,6 +514,7 @@ fn describe_end(restart: &RollingRestart, active: NodeId, state: &ReplicatedStat
         )));
     }
     let outcome = match state.assignment.as_ref().map(|record| record.node) {
+        _ if has_receiver(state) => restarted,
         Some(now) if now != active => format!("{restarted}. {} is active now", member_name(now, state)),
         Some(_) if restart.restarted.contains(&active) => {
             format!("{restarted}. {} is still active", member_name(active, state))

@@ -170,6 +170,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet { members: [member(2), member(3)].into(), k: 1 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let hour = Duration::from_secs(3600);
         let judge = |seconds, heard_by: Option<&str>, streaming: &[DataMember]| {

@@ -28,6 +28,7 @@ use self::obstacles::{cluster_obstacle, node_problem};
 use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::operations::{blocking_operation, describe_operation, start_operation};
 use crate::cluster::replicas::is_replica;
+use crate::cluster::site::has_receiver;
 use crate::cluster::zones::commits_depend_on;
 use crate::cluster::{Cluster, member_name};
 use crate::links::declared_health::SwitchoverRequirement;
@@ -220,7 +221,8 @@ impl UpdateCoordinator {
             return wait("the lock is being confirmed", true);
         }
         if next == UpdateStep::HandOver {
-            let event = self.event(EventKind::SwitchoverOrdered, fact, format!("{name} hands over the active role"));
+            let role = if status.receiver().is_some() { "the receiver's role" } else { "the active role" };
+            let event = self.event(EventKind::SwitchoverOrdered, fact, format!("{name} hands over {role}"));
             self.switchovers.request_automatic_switchover(event, SwitchoverRequirement::All, &slots).await?;
             return wait("the active role is moving", true);
         }
@@ -293,7 +295,7 @@ impl UpdateCoordinator {
         self.change(&record, None, |record| record.note_boot(by)).await?;
         // No other node has to wait for a replica to come back.
         let is_lost_replica = |node| is_replica(&state, node) && self.cluster.current_heartbeat_report(node).is_none();
-        if status.active.as_ref() == Some(&status.me)
+        if status.assigned() == Some(&status.me)
             && let Some(lock) = record.lock.as_ref().filter(|it| is_lost_replica(it.node))
         {
             let fact = format!("the replica {} is unreachable", member_name(lock.node, &state));
@@ -349,7 +351,7 @@ fn store_obstacle(cluster: &Cluster, state: &ReplicatedState, me: NodeId) -> Opt
 
 /// Returns the obstacle that no commit could reach a second zone while `me` is away.
 fn zone_obstacle(cluster: &Cluster, state: &ReplicatedState, me: NodeId) -> Option<Obstacle> {
-    commits_depend_on(cluster, state, me).then(|| {
+    (!has_receiver(state) && commits_depend_on(cluster, state, me)).then(|| {
         Obstacle::problem(format!("without {}, writes would wait (durability=two_zones)", member_name(me, state)))
     })
 }

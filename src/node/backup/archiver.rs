@@ -47,6 +47,7 @@ use super::{now_ms, probe, requests, retention};
 use crate::cluster::Cluster;
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::operations::latest_restore;
+use crate::cluster::site::site_of;
 use crate::database::LocalDatabase;
 
 /// The interval at which complete segments are looked for.
@@ -296,6 +297,8 @@ impl<'a> ArchiveSession<'a> {
         let own = OwnWal { history, end: wal, directory: &postgres.layout().wal_dir() };
         let mut continuity = if catalog.upgrade_id != upgrade_id || catalog.postgres_major != major {
             Continuity::Broken(Break::Upgraded(major))
+        } else if self.has_followed_other_site_since(&catalog) {
+            Continuity::Broken(Break::WrittenElsewhere)
         } else if catalog.spans.last().is_some_and(|span| span.is_continued_after_shutdown(history)) {
             Continuity::Broken(Break::ContinuedAfterShutdown)
         } else if self.is_restored_from_former_stanza(&catalog)? {
@@ -324,6 +327,7 @@ impl<'a> ArchiveSession<'a> {
                 Break::LostInfo
                 | Break::RestoredFromFormerStanza
                 | Break::Upgraded(_)
+                | Break::WrittenElsewhere
                 | Break::ContinuedAfterShutdown => found.to_string(),
                 Break::LaterStanza
                 | Break::LaterTimeline(_)
@@ -333,7 +337,7 @@ impl<'a> ArchiveSession<'a> {
                 | Break::UnknownSegment(_) => format!("{found}. The machines may have been put back to snapshots"),
             };
             // The schedule starts a full backup in any stanza without one. That is no repair if it was planned.
-            let is_planned = matches!(found, Break::Upgraded(_));
+            let is_planned = matches!(found, Break::Upgraded(_) | Break::WrittenElsewhere);
             catalog.repair = (!is_planned).then(|| reason.clone());
             // Recorded before it is created, so that a failure from here on does not start yet another stanza.
             catalog = locked.write(catalog).await?;
@@ -384,6 +388,13 @@ impl<'a> ArchiveSession<'a> {
             inventory::remove_archive_info(&self.target.storage, stanza).await?;
         }
         Ok(self.target.engine.in_stanza(stanza).prepare_target().await?)
+    }
+
+    /// Returns whether this site has followed the other of its pair since the end of the archive. It has kept no WAL for
+    /// the archive meanwhile, and the archive may end on a timeline that a forced promotion has abandoned.
+    fn has_followed_other_site_since(&self, catalog: &DatabaseCatalog) -> bool {
+        let first_own = site_of(&self.archiver.cluster.store.state()).and_then(|site| site.first_own_timeline);
+        first_own.zip(catalog.spans.last()).is_some_and(|(first_own, span)| span.history.timeline < first_own)
     }
 
     /// Returns whether an in-place restore has brought back another stanza's history since the current one began. Its

@@ -44,6 +44,8 @@ pub(super) enum Break {
     RestoredFromFormerStanza,
     #[error("a major upgrade or its roll-back has left the database on PostgreSQL {0}")]
     Upgraded(u32),
+    #[error("the other site has written since this one last archived")]
+    WrittenElsewhere,
     #[error("the database has continued the WAL segment that was archived for an upgrade, which was then aborted")]
     ContinuedAfterShutdown,
     #[error("the archive ends on a history that this cluster has no record of")]

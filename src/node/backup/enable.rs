@@ -24,6 +24,7 @@ use super::target::OpenTarget;
 use super::{BackupParts, health, now_ms, requests};
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::member_name;
+use crate::cluster::site::has_receiver;
 
 /// Timeout for one node's check of the target.
 const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -118,8 +119,10 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
             return Err(unusable(why));
         }
     };
-    // The archiver looks after a target that is in use, whose first stanza may be damaged or have expired.
-    if is_new && cluster.local_node.has_database {
+    // The archiver looks after a target that is in use, whose first stanza may be damaged or have expired. The engine
+    // needs a primary, so at a site that does not write, the archiver also prepares a new target.
+    let is_suspended = has_receiver(&state);
+    if is_new && cluster.local_node.has_database && !is_suspended {
         target.engine.prepare_target().await.map_err(|error| on_this_node(error.to_string()))?;
     }
 
@@ -159,7 +162,7 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     let BackupResults { runs, archive_failure, .. } = BackupResults::of(&state, &settings)?;
     let has_no_failure = runs.failure.is_none() && archive_failure.is_none();
     let (request, changed) =
-        if same_target.is_some_and(|old| old.is_enabled) && has_no_failure && runs.last_success.is_some() {
+        if is_suspended || same_target.is_some_and(|old| old.is_enabled) && has_no_failure && runs.last_success.is_some() {
             (None, has_new_settings)
         } else if !has_new_settings && has_no_failure && runs.requested > runs.answered {
             // The first backup is still running.
@@ -168,7 +171,9 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
             (Some(requests::request_run(cluster, &settings, false, None).await?), true)
         };
     let mut message = format!("Backups go to {location}: {schedule}");
-    if has_daily_time {
+    if is_suspended {
+        message += ".\nThey start when this site writes";
+    } else if has_daily_time {
         let next = describe_next_daily_time(&settings.policy, now_ms(), &TimeZone::system());
         message += &format!(".\nThat time is in the zone of the active node, and next occurs at {next}");
     }

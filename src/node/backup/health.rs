@@ -18,6 +18,7 @@ use super::runner::{BackupRunner, full_backup_state};
 use super::verify::{self, RestoreTests};
 use crate::cluster::Cluster;
 use crate::cluster::operations::latest_upgrade;
+use crate::cluster::site::has_receiver;
 
 /// The time beyond the configured delay after which the archive counts as behind. It allows for a failover.
 const ARCHIVE_LAG_TOLERANCE_MS: u64 = 60_000;
@@ -109,7 +110,7 @@ impl BackupHealth {
                 started_at: run.started_at_ms / 1000,
                 progress: self.runner.progress().filter(|_| run.node == self.cluster.local_node.name.as_str()),
             }),
-            next_backup_at: settings.is_enabled.then_some(next_ms / 1000),
+            next_backup_at: (settings.is_enabled && !has_receiver(state)).then_some(next_ms / 1000),
             answered: results.runs.answered,
             in_place_restore: super::in_place::status(state),
             archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),

@@ -18,6 +18,7 @@ use super::{BackupParts, enable, health, now_ms, probe};
 use super::{copies, verify};
 use crate::cluster::Cluster;
 use crate::cluster::errors::{ApiResult, format_error_chain, refusal_error};
+use crate::cluster::site::has_receiver;
 
 /// Timeout for asking the active node for its progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -128,8 +129,9 @@ fn stored_backup(backup: &DatabaseBackup) -> StoredBackup {
 
 /// Archives the WAL written so far before the target or the database is given up. Either may be broken, so a failure
 /// does not keep the operator from leaving it.
-pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration) {
-    let is_archiving = !matches!(BackupSettings::enabled_in(&parts.cluster.store.state()), Ok(None));
+pub(crate) async fn archive_before_stopping(parts: &BackupParts, limit: Duration) {
+    let state = parts.cluster.store.state();
+    let is_archiving = !matches!(BackupSettings::enabled_in(&state), Ok(None)) && !has_receiver(&state);
     if is_archiving
         && parts.cluster.local_node.has_database
         && let Err(error) = parts.archiver.flush(limit).await

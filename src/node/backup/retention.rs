@@ -13,6 +13,7 @@ use hasup_store::tables::ReplicatedState;
 use super::records::{BackupSettings, CatalogRecord};
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::site::is_following;
 use crate::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
 
 /// The interval for updating the slot. `wal_keep_size` covers the time until a new slot exists.
@@ -43,7 +44,9 @@ pub(super) async fn maintain_archive_slot(cluster: Arc<Cluster>, database: Arc<L
             let reconciled = archive::reconcile(&database.postgres, wanted, SHORT_QUERY_TIMEOUT).await;
             failures = if reconciled.is_ok() { 0 } else { failures.saturating_add(1) };
             match reconciled {
-                Ok(()) if wanted == ArchiveRetention::Off => dropped_for = state.record_index::<BackupSettings>(),
+                Ok(()) if wanted == ArchiveRetention::Off && !is_following(&state) => {
+                    dropped_for = state.record_index::<BackupSettings>();
+                }
                 Ok(()) => {}
                 Err(error) if failures == FAILURES_LOGGED => {
                     let error = format_error_chain(&error);
@@ -63,7 +66,8 @@ pub(super) async fn maintain_archive_slot(cluster: Arc<Cluster>, database: Arc<L
 
 fn wanted_retention(state: &ReplicatedState, postgres: &Postgres, timeline: Timeline) -> ArchiveRetention {
     match state.record::<BackupSettings>() {
-        Ok(Some(settings)) if settings.is_enabled => {
+        // A site starts a new stanza when it writes again.
+        Ok(Some(settings)) if settings.is_enabled && !is_following(state) => {
             // If the end of the archive is unknown, no WAL is released.
             let next = || {
                 CatalogRecord::of_current_database(state, &settings)

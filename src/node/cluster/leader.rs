@@ -100,6 +100,7 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
         let view = memory.view(LeaderViewInputs {
             quorum,
             has_database: cluster.local_node.has_database,
+            was_unattended: cluster.site.lease_sighting.lock().was_unattended(boot_now()),
             now: boot_now(),
             me: cluster.local_node.me,
             state: &applied.state,

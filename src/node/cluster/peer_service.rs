@@ -43,6 +43,12 @@ pub(crate) trait PeerServiceExtension: Send + Sync {
     /// Returns the text of the active node's `declared.toml`, for a node that is about to join.
     fn declarations_for_joiner(&self) -> BoxFuture<'_, Result<String, JoinRefusal>>;
 
+    /// Responds to a new cluster's request to pair.
+    fn pair(&self, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
+
+    /// Responds to an encrypted request, if it is from the other site.
+    fn respond_to_site(&self, sealed: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>>;
+
     /// Handles a request that [`PeerRequestHandler`] does not handle itself.
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, Result<PeerResponse, PeerRefusal>>;
 
@@ -315,6 +321,14 @@ impl PeerService for PeerRequestHandler {
             self.extension.declarations_for_joiner().await.map(Some)
         }
         .boxed()
+    }
+
+    fn pair(&self, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        self.extension.pair(request)
+    }
+
+    fn respond_to_site(&self, sealed: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>> {
+        self.extension.respond_to_site(sealed)
     }
 
     fn member(&self, name: &str) -> Option<NodeId> {

@@ -87,6 +87,7 @@ impl LeaderViewState {
             links,
             quorum,
             has_database,
+            was_unattended,
         } = facts;
         let timing = ProtocolTiming::from_options(&state.options);
         let record = self.clock.applied_assignment(state, now);
@@ -139,6 +140,7 @@ impl LeaderViewState {
             members,
             timing,
             has_database,
+            was_unattended,
             allows_even_voters: agent_cluster::is_agent_cluster(state),
         }
     }
@@ -246,4 +248,5 @@ pub(crate) struct LeaderViewInputs<'a> {
     pub(crate) caught_up: BTreeSet<NodeId>,
     pub(crate) links: LinkReports,
     pub(crate) has_database: bool,
+    pub(crate) was_unattended: bool,
 }

@@ -12,6 +12,7 @@ use hasup_base::types::{Generation, Lsn, NodeId, Timeline};
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::plan::Step;
 use hasup_ha::record::{ClusterIdentity, DataMember};
+use hasup_ha::site::SitePhase;
 use hasup_ha::view::{EffectiveSyncStandbyNames, PostgresJob, ReplicationSource, SyncStandbyNames};
 use hasup_postgres::config::{access, required_settings, sync_standby_names};
 use hasup_postgres::controldata::system_identifier;
@@ -37,6 +38,7 @@ use super::step::{
 use super::warm_up::SwitchoverWarmUp;
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::site::{propose_change, site_of};
 use crate::database::cluster_settings::ClusterSettingsSync;
 use crate::database::guard_link::GuardLink;
 use crate::database::manual_promotion::manually_promoted_timeline;
@@ -198,6 +200,10 @@ impl StepExecutor {
                 self.service_role.end_minority_period().await;
                 Ok(())
             }
+            Step::ChangeSite(change) => {
+                propose_change(&self.cluster, *change);
+                Ok(())
+            }
             Step::Follow(followed) => self.follow_upstream(followed),
             Step::FetchWal { from, under } => self.fetch_wal_from_standby(from, under),
             Step::CheckLineage { node, promoted } => {
@@ -284,6 +290,7 @@ impl StepExecutor {
             | Step::StartMinorityServices { .. }
             | Step::ExtendMinorityServices
             | Step::EndMinorityServices
+            | Step::ChangeSite(_)
             | Step::CheckLineage { .. } => return Ok(()),
         };
         let durable = self.cluster.persistent_state.get();
@@ -366,6 +373,7 @@ impl StepExecutor {
         };
         let source = replication_source(&self.cluster, followed.node)?;
         let identity = match self.cluster.local_node.is_replica() {
+            _ if followed.node == NodeId::OTHER_SITE => WalReceiverIdentity::Site,
             true => WalReceiverIdentity::Replica(member.node),
             false => WalReceiverIdentity::Standby(member),
         };
@@ -380,7 +388,7 @@ impl StepExecutor {
 
     fn cluster_timeline(&self) -> Timeline {
         // Without an assignment, no timeline may count as later than the cluster's.
-        self.cluster.store.state().assignment.as_ref().map_or(Timeline(u32::MAX), |record| record.value.timeline)
+        self.cluster.store.state().assignment.as_ref().map_or(Timeline(u32::MAX), |record| record.timeline_limit())
     }
 
     fn follow_upstream(&self, followed: ReplicationSource) -> Result<(), StepError> {
@@ -594,8 +602,11 @@ impl StepExecutor {
         stop_active_services(&self.root, generation).await;
         let has_pool = PoolSettings::of(&self.cluster.store.state()).is_some();
         let drain = self.user_slots.drain_logical_consumers(has_pool).await;
-        if self.cluster.store.state().members.values().any(|member| member.capabilities().is_replica())
-            && let Err(error) = switchover::disconnect_replicas(&self.database.postgres).await
+        let state = self.cluster.store.state();
+        // The other site needs the shutdown's WAL at once only if it takes over.
+        let keeps_other_site = site_of(&state).is_none_or(|site| site.phase == SitePhase::HandingOver);
+        if (!keeps_other_site || state.members.values().any(|member| member.capabilities().is_replica()))
+            && let Err(error) = switchover::disconnect_replicas(&self.database.postgres, keeps_other_site).await
         {
             tracing::info!(error = %format_error_chain(&error), "the shutdown may have to wait for a replica");
         }

@@ -23,6 +23,9 @@ use tokio::time::{Instant, timeout_at};
 use super::step::{StepError, replication_source};
 use crate::backup::{BackupParts, first_copy};
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::site::has_receiver;
+use crate::cluster::site::messages::SiteCall;
+use crate::cluster::site::poll::call_other_site;
 use crate::cluster::{Cluster, member_name};
 use crate::database::copy_source::{
     NamedSources, describe_invalid_page, find_sound_standby, is_sound_standby, obstacle_as_source,
@@ -81,7 +84,7 @@ impl BaseBackupClient {
     ) -> Result<Option<String>, StepError> {
         let postgres = &self.database.postgres;
         // The backups' engine cannot limit its rate.
-        let is_free_choice = self.copy_rate_kib.is_none() && self.stored_source()?.is_none();
+        let is_free_choice = self.copy_rate_kib.is_none() && !has_receiver(&self.cluster.store.state()) && self.stored_source()?.is_none();
         if !is_free_choice || !is_first_copy(postgres.layout())? || self.restore_failure.lock().is_some() {
             return Ok(None);
         }
@@ -118,6 +121,12 @@ impl BaseBackupClient {
         ssl: SslPaths,
         place: &RunningJob,
     ) -> Result<NodeId, StepError> {
+        if active == NodeId::OTHER_SITE {
+            // This site's standbys may have a history that the writing site has replaced.
+            place.set_job_kind(PostgresJob::Copying { from: active });
+            return self.take_base_backup_from(active, active, ssl).await.map(|()| active);
+        }
+
         let before = self.database.measurements.interrupted_base_backup();
         let named = self.named_source().await?;
         let first = match named {
@@ -287,17 +296,7 @@ impl BaseBackupClient {
         if !releases::all_members_support(&self.cluster.store.state(), Gate::DatabaseRequirements) {
             return Ok(());
         }
-        let answer = self
-            .cluster
-            .network
-            .peers
-            .call(active, MemberProtocol::Bulk, PeerRequest::Needs, REQUIREMENTS_QUERY_TIMEOUT)
-            .await;
-        let needs: Result<DatabaseRequirements, String> = match answer {
-            Ok(PeerResponse::Needs(bytes)) => codec::decode(&bytes).map_err(|error| error.to_string()),
-            Ok(other) => Err(other.error_message()),
-            Err(error) => Err(error.to_string()),
-        };
+        let needs = self.query_requirements(active).await;
         let postgres = &self.database.postgres;
         let looked = async {
             let needs = needs?;
@@ -319,6 +318,19 @@ impl BaseBackupClient {
         Ok(())
     }
 
+    async fn query_requirements(&self, node: NodeId) -> Result<DatabaseRequirements, String> {
+        if node == NodeId::OTHER_SITE {
+            let needs = call_other_site(&self.cluster, &SiteCall::Requirements, REQUIREMENTS_QUERY_TIMEOUT).await;
+            return needs.map_err(|error| error.message);
+        }
+        let peers = &self.cluster.network.peers;
+        match peers.call(node, MemberProtocol::Bulk, PeerRequest::Needs, REQUIREMENTS_QUERY_TIMEOUT).await {
+            Ok(PeerResponse::Needs(bytes)) => codec::decode(&bytes).map_err(|error| error.to_string()),
+            Ok(other) => Err(other.error_message()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
     /// Returns the parameters for a base backup from `node`.
     pub(super) fn base_backup_params(
         &self,
@@ -333,7 +345,7 @@ impl BaseBackupClient {
             max_rate_kib: self.copy_rate_kib,
             timeout: BASE_BACKUP_TIMEOUT,
             // A hung active node is replaced by a failover, which aborts the backup.
-            inactivity_timeout: (node != active).then_some(BASE_BACKUP_IDLE_TIMEOUT),
+            inactivity_timeout: (node != active || node == NodeId::OTHER_SITE).then_some(BASE_BACKUP_IDLE_TIMEOUT),
         })
     }
 

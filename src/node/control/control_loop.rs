@@ -10,7 +10,7 @@ use hasup_base::mutation::Mutations;
 use hasup_base::role::{RoleKind, RoleState};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_most;
-use hasup_base::types::{NodeId, NodeName};
+use hasup_base::types::{Generation, NodeId, NodeName};
 use hasup_consul::Consul;
 use hasup_ha::decide::decide;
 use hasup_ha::heartbeat::NodeReport;
@@ -286,9 +286,8 @@ impl ControlLoop {
         }
     }
 
-    /// Asks the active node in the background whether it has removed the WAL that this standby needs.
-    fn spawn_wal_removal_check(&self, assignment: &Assignment) {
-        let Assignment { node, promoted, .. } = *assignment;
+    /// Asks `node` in the background whether it has removed the WAL that this standby needs.
+    fn spawn_wal_removal_check(&self, node: NodeId, promoted: Generation) {
         let Ok(server) = replication_source(&self.cluster, node) else { return };
         let database = Arc::clone(&self.database);
         let check = async move { database.source.check_wal_removal(node, promoted, &server).await };
@@ -300,18 +299,23 @@ impl ControlLoop {
         self.propagate_membership(&state);
         if let Some(record) = state.assignment.as_ref().filter(|_| self.cluster.local_node.has_database) {
             let heard = self.cluster.heartbeats.view().peers.remove(&record.value.node);
+            let is_receiver = record.receives() && record.node == self.cluster.local_node.me;
+            let origin = if is_receiver { NodeId::OTHER_SITE } else { record.node };
             // A major upgrade stops the primary on purpose, and the node that it holds back stays stopped.
             let is_stopped_for_upgrade = latest_upgrade(&state).ok().flatten().is_some_and(|upgrade| {
                 upgrade.is_converting(&record.value)
                     || upgrade.switch().replaces(&record.value)
                     || upgrade.held_back() == Some(self.cluster.local_node.me)
             });
-            let is_heard = !is_stopped_for_upgrade && heard.is_some_and(|peer| peer.is_recently_reachable(boot_now()));
+            let is_heard = match is_receiver {
+                true => self.cluster.site.source_node().is_some(),
+                false => !is_stopped_for_upgrade && heard.is_some_and(|peer| peer.is_recently_reachable(boot_now())),
+            };
             // A delayed replica asks for WAL from its replay position, although it has that WAL on its disk.
             if !self.has_delayed_wal()
-                && self.database.source.search_log_for_receiver_errors(record.value.node, is_heard)
+                && self.database.source.search_log_for_receiver_errors(origin, is_heard)
             {
-                self.spawn_wal_removal_check(&record.value);
+                self.spawn_wal_removal_check(origin, record.promoted);
             }
             // A database that is being rebuilt may legitimately wait for WAL from its source.
             if self.cluster.persistent_state.get().data == DataState::Intact {
@@ -342,6 +346,7 @@ impl ControlLoop {
         self.cluster.heartbeats.set_lease_intent(plan.lease_intent.clone());
         plan.cancel_revocation_if_promised(view.heartbeats.promise_end, self.cluster.heartbeats.promise_end());
         self.log_state_change(&plan, &view, &state);
+        super::site::record_round(&self.cluster, &state, &view, &plan);
         self.database
             .set_fast_polling(expects_postgres_change(&plan) && self.changed_at.elapsed() < FAST_POLL_DURATION);
         self.held_role.queue_held_role_for_write(&plan, &state);
@@ -452,9 +457,9 @@ impl ControlLoop {
         let is_abandoned = self.database.foreign_timelines.has_abandoned_timelines();
         if let (Some(record), Some(end)) =
             (record.filter(|record| is_abandoned || knows_all(record)), postgres.position)
-            && (is_abandoned || !self.database.foreign_timelines.is_cluster_timeline(end.timeline, record.timeline))
+            && (is_abandoned || !self.database.foreign_timelines.is_cluster_timeline(end.timeline, record.timeline_limit()))
         {
-            postgres.position = self.database.foreign_timelines.end_of_cluster_wal(end, record.timeline);
+            postgres.position = self.database.foreign_timelines.end_of_cluster_wal(end, record.timeline_limit());
             if lineage != Some((record.promoted, TimelineComparison::Diverged)) {
                 // Otherwise an earlier result that the history matches would apply whenever the end of the WAL is
                 // briefly unknown.
@@ -473,6 +478,7 @@ impl ControlLoop {
             me: self.cluster.local_node.me,
             kind,
             replica_source: None,
+            other_site: self.cluster.site.other_site(),
             timing: ProtocolTiming::from_options(&state.options),
             mutations: Mutations::of_this_process(),
             record: self.clock.applied_assignment(state, now),
@@ -636,7 +642,7 @@ impl ControlLoop {
             Some(_) if plan.is_handing_over => RoleKind::HandingOver,
             Some(_) => RoleKind::Active,
             None if plan.state == NodeState::ActiveMinority => RoleKind::MinorityWrites,
-            None if is_over => RoleKind::Standby,
+            None if is_over || record.receives() => RoleKind::Standby,
             // The active role is being acquired or is ending.
             None => RoleKind::Unknown,
         };
@@ -685,6 +691,7 @@ fn describe_node_state(
         }
         NodeState::Joining => "about to copy the database",
         NodeState::Standby if is_stopping => "hasup is stopping, and PostgreSQL with it",
+        NodeState::Standby if plan.lease_intent.requests.is_some() => "runs PostgreSQL read-only, behind the other site",
         NodeState::Standby => "runs PostgreSQL read-only, behind the active node",
         NodeState::Promoting if is_primary => "testing a first write",
         NodeState::Promoting => "starting PostgreSQL as the primary",
@@ -765,7 +772,7 @@ fn expects_postgres_change(plan: &NodePlan) -> bool {
         || plan
             .waiting_on
             .iter()
-            .any(|waiting| matches!(waiting, NodeWaitReason::WalReplay | NodeWaitReason::NextAssignment { .. }))
+            .any(|waiting| matches!(waiting, NodeWaitReason::WalReplay | NodeWaitReason::NextAssignment { .. } | NodeWaitReason::OtherSite(_)))
         || !plan.steps.is_empty()
 }
 
@@ -798,6 +805,7 @@ fn takes_effect_immediately(step: &Step) -> bool {
         | Step::PrepareSwitchover { .. }
         | Step::StopServices { .. }
         | Step::ExtendMinorityServices
+        | Step::ChangeSite(_)
         | Step::StopCleanly { .. } => false,
     }
 }

@@ -25,6 +25,7 @@ use super::step::{
 };
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::site::has_receiver;
 use crate::database::cluster_settings::{ClusterSettingsSync, SettingsError};
 use crate::database::guard_link::GuardLink;
 use crate::database::minority_writes::MinorityWrites;
@@ -135,7 +136,7 @@ impl DatabaseRebuilder {
         self.app_password
             .write_replication_passfile()
             .map_err(|error| StepError::Other(format!("write the replication password: {error}")))?;
-        let ssl = self.database.postgres.ssl();
+        let ssl = self.database.postgres.ssl_for(&source);
         if self.database.history.fork_point().is_none() {
             // Without a fork point, a base backup replaces whatever is here.
             self.base_backup.check_database_requirements(from).await?;
@@ -164,7 +165,15 @@ impl DatabaseRebuilder {
             })
             .await?;
         }
-        let exposure = self.unreplicated_writes_reason(wal, source_timeline);
+        let exposure = match wal {
+            // No other node preserves these commits, whichever site has acknowledged them (L38).
+            LocalWalState::Diverged(_) | LocalWalState::Unknown if from == NodeId::OTHER_SITE => {
+                Some(UnreplicatedReason::OtherSite)
+            }
+            LocalWalState::Diverged(_) | LocalWalState::Unknown | LocalWalState::Replicated => {
+                self.unreplicated_writes_reason(wal, source_timeline)
+            }
+        };
         let mut preservation = Preservation::open(Arc::clone(&self.database.postgres), wal, exposure)?;
         preservation.extract_diverged_rows().await?;
         // A rewind needs a clean shutdown as a standby. No client writes here.
@@ -272,6 +281,9 @@ impl DatabaseRebuilder {
 
     /// Returns the end of the WAL that `node` last reported in a heartbeat.
     fn peer_wal_end(&self, node: NodeId) -> Option<Lsn> {
+        if node == NodeId::OTHER_SITE {
+            return Some(self.cluster.site.fresh_state()?.report.source?.lsn);
+        }
         let view = self.cluster.heartbeats.view();
         Some(view.peers.get(&node)?.report.data?.position?.lsn)
     }
@@ -328,10 +340,13 @@ impl DatabaseRebuilder {
         timeline: Timeline,
     ) -> Option<UnreplicatedReason> {
         let stored = UnreplicatedWrites::load(self.database.postgres.layout());
+        // The receiver has preserved the commits of a timeline that a forced promotion has abandoned (L38).
+        let follows_receiver = has_receiver(&self.cluster.store.state());
+        let newest = if follows_receiver { Timeline(u32::MAX) } else { timeline };
         // Two histories with one timeline number mean that one of them was promoted outside hasup (L13).
         let is_by_hand = matches!(wal, LocalWalState::Diverged(fork) if fork.own.timeline == timeline
-            || !self.database.foreign_timelines.is_cluster_timeline(fork.own.timeline, timeline)
-            || self.database.history.is_last_timeline_unshared(fork));
+            || !self.database.foreign_timelines.is_cluster_timeline(fork.own.timeline, newest)
+            || !follows_receiver && self.database.history.is_last_timeline_unshared(fork));
         let exposure = stored.exposure(
             self.minority_writes.last_minority_write_generation(),
             self.cluster.store.state().options.durability,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hasup_base::types::{Generation, NodeId};
+use hasup_base::types::{Generation, NodeId, Timeline};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::record::Member;
 use hasup_net::peer::{PeerRequest, PeerResponse};
@@ -13,6 +13,8 @@ use hasup_postgres::{PgError, SourceServer, SslMode, TimelineHistory};
 
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::site::messages::SiteCall;
+use crate::cluster::site::poll::call_other_site;
 use crate::database::cluster_settings::SettingsError;
 use crate::database::guard_link::GuardLink;
 use crate::database::parts::holds_other_clusters_database;
@@ -79,6 +81,11 @@ fn require_member(cluster: &Cluster, node: NodeId) -> Result<Arc<Member>, StepEr
 }
 
 pub(crate) fn replication_source(cluster: &Cluster, node: NodeId) -> Result<SourceServer, StepError> {
+    if node == NodeId::OTHER_SITE {
+        let source = cluster.site.source_node().ok_or_else(|| StepError::Other("the other site has no primary".to_owned()))?;
+        let host = source.postgres_host.trim_matches(['[', ']']).to_owned();
+        return Ok(SourceServer { host, addresses: Vec::new(), port: source.postgres_port, ssl_mode: SslMode::OtherSite });
+    }
     let member = require_member(cluster, node)?;
     let host = member.postgres_host.trim_matches(['[', ']']).to_owned();
     let addresses = cluster.network.resolver.cached_ips(&host);
@@ -99,22 +106,24 @@ pub(crate) async fn fetch_and_compare_timeline_history(
     let (Some(own), Some(record)) = (view.position, record.filter(|record| record.promoted == promoted)) else {
         return Ok(false);
     };
-    let request = PeerRequest::TimelineHistory { timeline: record.timeline };
-    let compared = match cluster.network.peers.call(node, MemberProtocol::Raft, request, SHORT_QUERY_TIMEOUT).await {
-        Ok(PeerResponse::TimelineHistory { file: Some(bytes) }) => {
-            let text = String::from_utf8_lossy(&bytes).into_owned();
-            TimelineHistory::parse(record.timeline, &text).and_then(|history| {
-                database
-                    .history
-                    .compare_with_primary_history(promoted, own, &history)
-                    .map_err(|error| format_error_chain(&error))
-            })
-        }
+    let compared = fetch_timeline_history(cluster, node, record.timeline).await.and_then(|text| {
+        let history = TimelineHistory::parse(record.timeline, &text)?;
+        database.history.compare_with_primary_history(promoted, own, &history).map_err(|error| format_error_chain(&error))
+    });
+    compared.map(|()| true).map_err(|error| format!("compare the timeline histories: {error}"))
+}
+
+async fn fetch_timeline_history(cluster: &Cluster, node: NodeId, timeline: Timeline) -> Result<String, String> {
+    if node == NodeId::OTHER_SITE {
+        return call_other_site(cluster, &SiteCall::History(timeline), SHORT_QUERY_TIMEOUT).await.map_err(|it| it.message);
+    }
+    let request = PeerRequest::TimelineHistory { timeline };
+    match cluster.network.peers.call(node, MemberProtocol::Raft, request, SHORT_QUERY_TIMEOUT).await {
+        Ok(PeerResponse::TimelineHistory { file: Some(bytes) }) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Ok(PeerResponse::TimelineHistory { file: None }) => Err("the active node has not been promoted yet".to_owned()),
         Ok(other) => Err(format!("the active node answered: {}", other.error_message())),
         Err(error) => Err(error.to_string()),
-    };
-    compared.map(|()| true).map_err(|error| format!("compare the timeline histories: {error}"))
+    }
 }
 
 pub(crate) async fn request_peer_checkpoint(
@@ -123,6 +132,10 @@ pub(crate) async fn request_peer_checkpoint(
     generation: Generation,
     limit: Duration,
 ) -> Result<(), StepError> {
+    if node == NodeId::OTHER_SITE {
+        let made = call_other_site(cluster, &SiteCall::Checkpoint, limit).await;
+        return made.map_err(|error| StepError::Other(format!("the other site made no checkpoint: {}", error.message)));
+    }
     let request = PeerRequest::Checkpoint { generation };
     match cluster.network.peers.call(node, MemberProtocol::Bulk, request, limit).await {
         Ok(PeerResponse::Checkpointed) => Ok(()),

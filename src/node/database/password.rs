@@ -221,6 +221,16 @@ impl AppPasswordSync {
         Ok(())
     }
 
+    /// Returns the application's password, as the store has it.
+    pub(crate) fn current_password(&self) -> Result<Password, TlsError> {
+        Ok(self.stored_application_password()?.unwrap_or_else(|| derive_initial_password(&self.cluster.secret.current())))
+    }
+
+    /// Makes `password`, which the writing site has set in the database, the cluster's.
+    pub(crate) async fn adopt_password(&self, password: Password) -> Result<(), PasswordSyncError> {
+        if self.current_password()? == password { Ok(()) } else { self.publish_password(&password).await }
+    }
+
     /// Returns the application password from the replicated store, or `None` while the initial derived one applies.
     fn stored_application_password(&self) -> Result<Option<Password>, TlsError> {
         let state = self.cluster.store.state();
@@ -373,9 +383,8 @@ impl AppPasswordSync {
         if !self.manages_application_role() {
             return Ok(());
         }
-        let derived = || derive_initial_password(&self.cluster.secret.current());
-        let (postgres, current) =
-            (&self.database.postgres, self.stored_application_password()?.unwrap_or_else(derived));
+        let postgres = &self.database.postgres;
+        let current = self.current_password()?;
 
         // Setting the same password again would give it a new salt, and lock out the clients that wait in the pools.
         let login = password::role_login(postgres, APPLICATION_ROLE, PASSWORD_WRITE_TIMEOUT).await?;

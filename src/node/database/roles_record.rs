@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::roles::LoginInfo;
 use hasup_ha::record::EventKind;
+use hasup_net::tls::{ClusterSecret, SecretKeyring};
 use hasup_postgres::{PgError, Postgres, password};
 use hasup_roles::declaration::Declaration;
 use hasup_roles::execute::applied_revisions;
@@ -192,6 +193,22 @@ impl RolesRecord {
         self
     }
 
+    /// Returns this record with its passwords decrypted with `from` and encrypted with `to`.
+    pub(crate) fn reencrypted(mut self, from: &SecretKeyring, to: &ClusterSecret) -> Self {
+        let reencrypt = |text: &String| {
+            let plain = from.decrypt(&STANDARD.decode(text).ok()?, ENCRYPTION_CONTEXT).ok()?;
+            to.encrypt(&plain, ENCRYPTION_CONTEXT).ok()
+        };
+        let logins = self.logins.values_mut().flat_map(|it| std::iter::once(&mut it.current).chain(&mut it.former));
+        // The status already reports a password that cannot be decrypted.
+        for text in logins.filter_map(|login| login.encrypted.as_mut()) {
+            if let Some(encrypted) = reencrypt(text) {
+                *text = STANDARD.encode(encrypted);
+            }
+        }
+        self
+    }
+
     /// Returns the revision for the next order. After `hasup recover`, the database may know later ones than the store.
     pub(crate) async fn next_revision(&self, postgres: &Postgres) -> Result<u64, ApiError> {
         let applied = applied_revisions(postgres).await.map_err(unavailable)?;
@@ -299,16 +316,6 @@ pub(crate) async fn reencrypt_passwords(cluster: &Cluster) -> Result<(), ApiErro
         return Ok(());
     }
     let keyring = cluster.secret.keyring();
-    let reencrypt = |text: &String| keyring.reencrypt(&STANDARD.decode(text).ok()?, ENCRYPTION_CONTEXT).ok();
-    let change = |mut record: RolesRecord| {
-        let logins = record.logins.values_mut().flat_map(|it| std::iter::once(&mut it.current).chain(&mut it.former));
-        // The status already reports a password that cannot be decrypted.
-        for text in logins.filter_map(|login| login.encrypted.as_mut()) {
-            if let Some(encrypted) = reencrypt(text) {
-                *text = STANDARD.encode(encrypted);
-            }
-        }
-        record
-    };
+    let change = |record: RolesRecord| record.reencrypted(&keyring, &keyring.current);
     cluster.update_record(|stored: Option<RolesRecord>| Ok(stored.map(change)), None).await
 }

@@ -29,6 +29,7 @@ use crate::cluster::errors::format_error_chain;
 use crate::cluster::operations::held_back_node;
 use crate::cluster::problem_source::ProblemSource;
 use crate::cluster::replicas::is_replica;
+use crate::cluster::site::site_of;
 
 /// The interval for updating the replication slots. `wal_keep_size` covers what a member needs in between.
 const SLOT_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
@@ -77,8 +78,9 @@ pub(crate) async fn maintain_physical_slots(
         }
         let observation = database.last_observation();
         if let PostgresCondition::Live(live) = &observation.facts {
-            let members =
+            let mut members =
                 desired_slots(&state, cluster.local_node.me, live, &cluster.heartbeats.view(), began, boot_now());
+            members.extend(slot_for_other_site(&cluster, &state, live, began).map(|it| (NodeId::OTHER_SITE, it)));
             database.measurements.maintain_replication_slots(&members, &state).await;
             let others = wal_consumers(&state).map(|member| member.id).filter(|node| *node != cluster.local_node.me);
             let makes = own.is_some() || copies;
@@ -163,6 +165,30 @@ fn streaming_slot_owner(state: &ReplicatedState, me: NodeId) -> Option<NodeId> {
     let is_large = data_members(state).count() > 3 || sets.into_iter().any(|set| set.k > 1);
     let has_slots = is_large && data_members(state).all(|member| member.supports(Gate::StandbySlots));
     (has_slots && !is_replica(state, me)).then_some(me)
+}
+
+/// Returns the WAL to keep for the other site of a pair, on every node that it may stream from next.
+fn slot_for_other_site(
+    cluster: &Cluster,
+    state: &ReplicatedState,
+    live: &ReplicationStatus,
+    began: BootTime,
+) -> Option<WalRetentionTarget> {
+    let heard_at = cluster.site.other_site().map_or(began, |other| other.heard_at);
+    let site = site_of(state).filter(|_| !is_replica(state, cluster.local_node.me))?;
+    if boot_now().since(heard_at) > MAX_UNREACHABLE_RETENTION {
+        return None;
+    }
+
+    let other = cluster.site.fresh_state();
+    // A site that follows keeps WAL too: after a forced promotion, the other is rewound to the last WAL that has arrived.
+    let needed = match &other {
+        Some(other) if site.follows_writer() => other.report.source.and(cluster.site.local.lock().needs_wal_from),
+        Some(other) => other.progress.as_ref().and_then(|progress| progress.needs_wal_from),
+        None => None,
+    };
+    let flushed_lsn = needed.filter(|position| position.timeline == live.timeline).map(|position| position.lsn);
+    Some(WalRetentionTarget { flushed_lsn, is_reachable: other.is_some() })
 }
 
 fn desired_slots(
@@ -252,6 +278,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet { members: [2, 3, 4].map(waited_for).into(), k: 2 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         state.assignment = Some(Versioned { value: Arc::new(value), index: 1 });
         assert_eq!(streaming_slot_owner(&state, NodeId(2)), Some(NodeId(2)));

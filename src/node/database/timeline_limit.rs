@@ -38,7 +38,7 @@ impl RecordedData {
         let own = state
             .assignment
             .as_ref()
-            .filter(|it| (it.node, it.incarnation) == (cluster.local_node.me, local.incarnation));
+            .filter(|it| (it.node, it.incarnation) == (cluster.local_node.me, local.incarnation) && !it.receives());
         Self { assigned_timeline: own.map(|it| it.timeline), is_intact: local.data == DataState::Intact }
     }
 }

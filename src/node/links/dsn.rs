@@ -1,5 +1,5 @@
-//! The connection string for clients (`hasup dsn`). It names every data node and sets timeouts that detect a dead
-//! server quickly.
+//! The connection string for clients (`hasup dsn`). It names every data node, of both sites if there are two, and sets
+//! timeouts that detect a dead server quickly.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -201,7 +201,9 @@ pub(crate) fn build_dsn(
     };
 
     let place = |member: &Member, port: u16| format!("{}:{port}", bracket_ipv6_host(&member.postgres_host));
-    let hosts: Vec<String> = address.iter().cloned().chain(data().map(|it| place(it, it.postgres_port))).collect();
+    let mut hosts: Vec<String> = address.iter().cloned().chain(data().map(|it| place(it, it.postgres_port))).collect();
+    let of_other_site = cluster.site.other_hosts(&state);
+    hosts.extend(of_other_site.iter().map(|(host, port)| format!("{}:{port}", bracket_ipv6_host(host))));
     let limits = format!("connect_timeout=2&{}", keepalive_params(lease, address.is_some()));
     let loopback = local_ports.loopback_addresses().first().map(SocketAddr::ip);
     let local_pool = loopback.zip(pool_port).map(SocketAddr::from);

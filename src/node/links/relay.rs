@@ -500,7 +500,7 @@ struct AgedReport {
 
 /// Returns whether the assigned node reports in a recent heartbeat that it accepts writes.
 fn is_accepting_writes(record: &Assignment, words: &BTreeMap<NodeId, AgedReport>, lease: Duration) -> bool {
-    words.get(&record.node).is_some_and(|word| {
+    words.get(&record.node).filter(|_| !record.receives()).is_some_and(|word| {
         word.age <= lease && word.report.state == NodeState::Active && !word.report.rejects_clients()
     })
 }
@@ -521,7 +521,8 @@ impl ActiveWalEnd {
     }
 }
 
-/// Returns whether `node` is a standby that has replayed the WAL nearly up to `wal_end`, and can answer queries.
+/// Returns whether `node` is a standby that has replayed the WAL nearly up to `wal_end`, and can answer queries. A
+/// site's receiver is such a standby too.
 fn should_get_reads(
     node: NodeId,
     record: &Assignment,
@@ -534,7 +535,7 @@ fn should_get_reads(
     let Some((replayed, wal_end)) = report.data.and_then(|data| data.replayed).zip(wal_end) else { return false };
 
     let readiness = |node: NodeId| words.get(&node).map(|it| Readiness::of_report(&it.report)).unwrap_or_default();
-    node != record.node
+    (node != record.node || record.receives())
         && report.state == NodeState::Standby
         && !report.rejects_clients()
         && read_obstacle(&readiness(node), &readiness(record.node)).is_none()
@@ -572,6 +573,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet::none()],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let lease = Duration::from_secs(2);
         let end = MAX_READ_LAG_BYTES + 100;

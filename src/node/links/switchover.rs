@@ -1,5 +1,5 @@
 //! Switchovers: collecting the facts from which [`hasup_ha::switchover`] decides; ordering the switchover; and waiting
-//! for the new active node.
+//! for the new active node. At a site that does not write, a switchover moves the receiver in the same way.
 
 mod refusal;
 pub(crate) mod slot_copies;
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::ActionResponse;
+use hasup_api::site::reword_for_receiver;
 use hasup_base::types::{Generation, NodeId};
 use hasup_files::DirectoryStatus;
 use hasup_ha::guards::Strictness;
@@ -38,7 +39,7 @@ use crate::cluster::major_upgrade::require_not_held_back;
 use crate::cluster::operations::{conflict_error, start_operation, updating_node};
 use crate::cluster::pause::require_not_paused;
 use crate::cluster::zones::lacks_second_zone;
-use crate::cluster::{Cluster, find_member, member_name};
+use crate::cluster::{Cluster, find_member, member_name, site};
 use crate::database::user_slots::UserSlotSync;
 
 /// Timeout for a requested switchover, after which the response advises checking the status.
@@ -134,6 +135,16 @@ impl SwitchoverCoordinator {
         SlotCopies::query(&self.cluster, &self.user_slots).await
     }
 
+    /// Returns whether this site has a receiver in place of an active node.
+    fn has_receiver(&self) -> bool {
+        site::has_receiver(&self.cluster.store.state())
+    }
+
+    /// Returns the word for the assigned node's role that completes "NODE is".
+    fn role_word(&self) -> &'static str {
+        if self.has_receiver() { "the receiver" } else { "active" }
+    }
+
     async fn perform(&self, mut order: SwitchoverOrder<'_>) -> ApiResult {
         let began = Instant::now();
         let mut rounds = self.cluster.signals.rounds.subscribe();
@@ -162,7 +173,7 @@ impl SwitchoverCoordinator {
                     continue;
                 }
                 SwitchoverReadiness::AlreadyActive(name) => {
-                    return Ok(ActionResponse::unchanged(format!("{name} is active already")));
+                    return Ok(ActionResponse::unchanged(format!("{name} is {} already", self.role_word())));
                 }
                 // The standby may still be recovering from the previous switchover.
                 SwitchoverReadiness::NotYet(why) => (why, STANDBY_READY_TIMEOUT),
@@ -180,7 +191,7 @@ impl SwitchoverCoordinator {
                 slots = self.query_slot_copies().await;
             }
         };
-        if holder.is_some() && matches!(order.demand, SwitchoverRequirement::All) {
+        if holder.is_some() && matches!(order.demand, SwitchoverRequirement::All) && !self.has_receiver() {
             (from, holder, target) = self.wait_for_target_with_all_files(order, &slots).await?;
         }
 
@@ -188,7 +199,10 @@ impl SwitchoverCoordinator {
         let why = DecisionExplanation {
             facts: vec![format!("{cause} a switchover{}", order.to.map(|to| format!(" to {to}")).unwrap_or_default())],
             rule: "an operator's order".to_owned(),
-            step: format!("the active node hands its role over and ends generation {from}"),
+            step: format!(
+                "the {} hands its role over and ends generation {from}",
+                if self.has_receiver() { "receiver" } else { "active node" }
+            ),
         };
         let event = self.cluster.new_history_event(EventKind::SwitchoverOrdered, from, why);
         let event = with_chosen_target(&self.cluster, event, chosen);
@@ -208,11 +222,12 @@ impl SwitchoverCoordinator {
             done = self.wait_for_successor_heartbeat(from, holder) => done,
         };
         let name = member_name(node, &self.cluster.store.state());
+        let role = self.role_word();
         if target.map_or(Some(node) != holder, |target| target == node) {
-            return Ok(ActionResponse::response(format!("{name} is active under generation {generation}")));
+            return Ok(ActionResponse::response(format!("{name} is {role} under generation {generation}")));
         }
         Err(refusal_error(format!(
-            "The switchover ended on another node than ordered: {name} is active under generation {generation}. The \
+            "The switchover ended on another node than ordered: {name} is {role} under generation {generation}. The \
              cluster works. `hasup history` shows why; then try again"
         )))
     }
@@ -331,7 +346,9 @@ impl SwitchoverCoordinator {
             SwitchoverRequest { target, strictness: order.strictness, awaits_preferred: order.awaits_preferred };
 
         let mut details = RefusalDetails { target, slots: slots.clone(), ..RefusalDetails::default() };
-        if matches!(order.demand, SwitchoverRequirement::All) {
+        // Nothing that is declared for the active node runs on a receiver, and no files are mirrored from it.
+        let moves_items = !assignment.receives();
+        if moves_items && matches!(order.demand, SwitchoverRequirement::All) {
             details.mirroring = self.declared_health.mirroring_obstacle_on(assignment.node);
         }
 
@@ -342,7 +359,7 @@ impl SwitchoverCoordinator {
         for member in state.members.values() {
             let report = reports.remove(&member.id);
             let mut items = DeclaredItems::Complete;
-            if report.is_some() && member.id != assignment.node && member.capabilities().holds_data {
+            if moves_items && report.is_some() && member.id != assignment.node && member.capabilities().holds_data {
                 let blockers = |demand| self.declared_health.declared_item_blockers_on(member.id, demand);
                 let lacking_files = || describe_lacking_files(files, &active, member.name.as_str());
                 if let Some(why) = blockers(order.demand).or_else(lacking_files) {
@@ -370,10 +387,15 @@ impl SwitchoverCoordinator {
             updating: updating.as_ref().ok().copied().flatten(),
             is_mirroring_stuck: details.mirroring.is_some(),
         };
-        let describe = |blocker: &SwitchoverBlocker| describe_blocker(blocker, &self.cluster, &state, &details);
+        let describe = |blocker: &SwitchoverBlocker| {
+            let text = describe_blocker(blocker, &self.cluster, &state, &details);
+            if assignment.receives() { reword_for_receiver(&text) } else { text }
+        };
         match decide_switchover(&view, request) {
             // The new active node could not establish its assignment, which also keeps replacements from joining.
-            SwitchoverDecision::Start { holder: Some(_), .. } if lacks_second_zone(&self.cluster, &state) => {
+            SwitchoverDecision::Start { holder: Some(_), .. }
+                if !assignment.receives() && lacks_second_zone(&self.cluster, &state) =>
+            {
                 Ok(SwitchoverReadiness::NotYet(NO_SECOND_ZONE.to_owned()))
             }
             SwitchoverDecision::Start { from, holder, to } => {

@@ -24,6 +24,10 @@ pub(crate) struct SharedQueue {
     pub(super) outbox: Outbox,
     /// The history event up to which changes of the active node are dealt with. `None` while no receiver gets messages.
     pub(super) history: Option<EventId>,
+    /// The site term up to which changes of the writing site are dealt with. `None` unless the cluster is paired and a
+    /// receiver gets messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) site_term: Option<u64>,
 }
 
 impl StoredRecord for SharedQueue {
@@ -43,6 +47,8 @@ impl SharedQueue {
             let ids = Receivers::of(&state)?.message_receiver_ids();
             let latest = state.events.last().map_or(EventId { index: 0, part: 0 }, |stored| stored.id);
             queue.history = (!ids.is_empty()).then(|| queue.history.unwrap_or(latest));
+            let is_paired = state.assignment.as_ref().is_some_and(|record| record.site.is_some());
+            queue.site_term = queue.site_term.filter(|_| is_paired && !ids.is_empty());
             queue.outbox.set_receivers(&ids);
             if !ids.is_empty() {
                 change(&mut queue);

@@ -46,9 +46,9 @@ const SHORTFALL_STEP_MIB: u64 = 64;
 /// The reason why a rebuild cannot proceed yet: this node's unreplicated writes are not preserved.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SalvagePreservationError {
-    /// A node with minority writes lacks the disk space for a second database.
+    /// A node with minority writes, or with commits that the other site lacks, has no disk space for a second database.
     #[error(
-        "it holds minority writes that could not all be extracted as rows, and the disk of {} needs {} MiB more to \
+        "it holds acknowledged writes that could not all be extracted as rows, and the disk of {} needs {} MiB more to \
          keep this database beside a new copy. The node waits, and is no standby meanwhile. Free some space there. Or \
          save the data with `hasup salvage dump {id}`, then give it up with `hasup salvage drop {id}`, both on that node",
         shortfall.path.display(),
@@ -57,7 +57,7 @@ pub(crate) enum SalvagePreservationError {
     NoSpace { id: String, shortfall: DiskSpaceShortfall },
     /// An operator is reading the database that is waiting to be preserved.
     #[error(
-        "`hasup salvage shell` or `dump` is reading its minority writes. The node goes on when that has ended, if there \
+        "`hasup salvage shell` or `dump` is reading its former database. The node goes on when that has ended, if there \
          is enough disk space by then or `hasup salvage drop {id}` has given the data up"
     )]
     InUse { id: String },
@@ -304,13 +304,13 @@ impl Preservation {
         self.postgres.run_blocking(move |layout| preserved::remove_database(layout, &id)).await
     }
 
-    /// Records that the database is given up for lack of space, or fails and records `waiting` for minority writes.
+    /// Records that the database is given up for lack of space, or fails and records `waiting` if it must be kept.
     fn give_up_or_wait(
         &self,
         shortfall: DiskSpaceShortfall,
         waiting: DataDirDisposition,
     ) -> Result<(), SalvagePreservationError> {
-        if self.journal.exposure == Some(UnreplicatedReason::MinorityWrites) {
+        if matches!(self.journal.exposure, Some(UnreplicatedReason::MinorityWrites | UnreplicatedReason::OtherSite)) {
             preserved::set_disposition(self.layout(), self.id(), waiting)?;
             return Err(SalvagePreservationError::NoSpace { id: self.id().to_owned(), shortfall });
         }
@@ -408,9 +408,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_disk_space_only_minority_writes_take_precedence_over_redundancy() {
+    async fn without_disk_space_only_minority_writes_and_unsent_commits_take_precedence_over_redundancy() {
         for (exposure, waits) in [
             (UnreplicatedReason::MinorityWrites, true),
+            (UnreplicatedReason::OtherSite, true),
             (UnreplicatedReason::WeakDurability, false),
             (UnreplicatedReason::PromotedByHand, false),
         ] {

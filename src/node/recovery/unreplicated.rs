@@ -35,6 +35,8 @@ pub(crate) enum UnreplicatedReason {
     PromotedByHand,
     /// The node's replicated state was repaired, so it may hold commits of a history that the cluster has abandoned.
     AbandonedHistory,
+    /// The node is its site's receiver, and has WAL that the writing site lacks.
+    OtherSite,
 }
 
 /// The persistent state that shows whether this node may hold acknowledged writes that no other node has.

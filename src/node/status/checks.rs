@@ -180,9 +180,15 @@ impl HealthChecks {
         let is_holder = view.guard.armed.is_some();
         let active = view.record.as_ref().map(|record| record.assignment.node);
         let follows = view.postgres.is_streaming && view.postgres.follows.map(|followed| followed.node) == active;
+        let has_receiver = view.record.as_ref().is_some_and(|record| record.assignment.receives());
         let (has_role, role) = match (is_holder, active == Some(self.cluster.local_node.me)) {
             (true, _) if view.postgres.in_recovery == Some(false) => (true, "it is the primary"),
             (true, _) => (false, "it is not the primary yet"),
+            (false, true) if has_receiver && view.postgres.is_streaming => (true, "it streams from the other site"),
+            // Reads continue while the other site is lost.
+            (false, true) if has_receiver => {
+                (view.postgres.in_recovery == Some(true), "it is the receiver, and does not stream from the other site")
+            }
             (false, true) => (false, "it was chosen as the active node, but has no lease"),
             (false, false) if self.cluster.local_node.is_delayed() => (true, "it is a delayed replica"),
             (false, false) if view.is_replica() && view.postgres.is_streaming => (true, "it streams as a replica"),

@@ -318,7 +318,8 @@ impl MachineMonitor {
             self.reachability.is_unreachable.load(Ordering::Relaxed).then_some(NodeCondition::PostgresUnreached);
         let is_off = is_off.then_some(NodeCondition::ClocksDiffer);
         // An unresponsive primary is reported as stalled, but a standby may keep streaming.
-        let is_standby = state.assignment.as_ref().is_some_and(|it| it.value.node != self.cluster.local_node.me);
+        let is_standby =
+            state.assignment.as_ref().is_some_and(|it| it.node != self.cluster.local_node.me || it.receives());
         let measurements = &self.database.measurements;
         let is_shut = measurements.refuses_new_connections() || is_standby && measurements.stays_unresponsive();
         let is_shut = is_shut.then_some(NodeCondition::PostgresShut);

@@ -10,6 +10,7 @@ mod obstacles;
 mod problem_file;
 mod restarts;
 mod self_checks;
+mod site;
 mod streaming;
 mod updates;
 mod warnings;
@@ -57,6 +58,7 @@ use self::major_upgrade::unfinished_upgrade_warning;
 use self::problem_file::ProblemFile;
 use self::restarts::{Peer, RestartTracker};
 use self::self_checks::{SelfCheckMonitor, SelfChecks};
+use self::site::SiteMonitor;
 use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning, replica_not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, pause_warning, software_warnings};
 use self::zones::ZoneReport;
@@ -113,6 +115,11 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
+    /// Returns whether this site has a receiver in place of an active node.
+    fn has_receiver(self) -> bool {
+        self.state.assignment.as_ref().is_some_and(|record| record.receives())
+    }
+
     /// Returns the origin of the problems that `source` detects on the member `node`.
     fn origin(self, source: ProblemSource, node: NodeId) -> Origin {
         Origin { source, peer: (node != self.view.me).then_some(node) }
@@ -161,6 +168,7 @@ pub(crate) struct StatusPublisher {
     takeover: TakeoverTimer,
     restarts: RestartTracker,
     self_checks: SelfCheckMonitor,
+    site: SiteMonitor,
     /// The sources that had checked this node in the previous round, each with the time of its last check.
     previous_checks: Vec<(ProblemSource, BootTime)>,
     problem_file: ProblemFile,
@@ -214,6 +222,7 @@ impl StatusPublisher {
             takeover: TakeoverTimer::default(),
             restarts: RestartTracker::new(cluster.local_node.name.as_str(), saved, boot_now()),
             self_checks: SelfCheckMonitor::default(),
+            site: SiteMonitor::default(),
             previous_checks: Vec::new(),
             problem_file,
             problems_since: BTreeMap::new(),
@@ -246,6 +255,7 @@ impl StatusPublisher {
         let mut status = self.assemble_status(round, &leadership, cluster, nodes, &mut findings);
         status.declared = declared.items;
         self.collect_cluster_problems(round, &mut status, declared.notes, &mut findings);
+        findings.add(self.site.observe(view.now, status.site.as_ref()));
         self.collect_network_problems(round, &status.nodes, &mut findings);
         self.collect_local_problems(round, &mut findings);
         self.collect_postgres_problems(round, &status.nodes, &mut findings);
@@ -259,6 +269,9 @@ impl StatusPublisher {
         let facts = writes_blocked_inputs(&self.cluster, round, critical_divergence, is_stalled);
         status.writes_blocked = self.blocked.detect(&status, &facts);
         status.problems = self.list_and_date_problems(round, &status, problems);
+        if round.has_receiver() {
+            site::reword_status(&mut status);
+        }
         status
     }
 
@@ -385,6 +398,17 @@ impl StatusPublisher {
         // No replica changes what the cluster survives.
         let voting: Vec<NodeStatus> = nodes.iter().filter(|node| node.capabilities().votes).cloned().collect();
         let mut cluster = cluster_status(state, view, &voting, idle.as_deref(), election, readiness_of);
+        if let Some(record) = record.filter(|record| record.receives()) {
+            let without_raft = nodes_with(view, NodeCondition::is_raft_stopped);
+            let facts = site::ReceiverFacts {
+                record,
+                nodes: &voting,
+                streaming: streaming.as_ref().filter(|_| !has_stale_assignment(view)),
+                without_raft: &without_raft,
+                ready_successors: failover_readiness::count_ready_successors(record, &voting, readiness_of),
+            };
+            site::set_failure_cost(&mut cluster, &facts);
+        }
         zones::add_replicas(&mut cluster.zones, nodes);
 
         let me = self.cluster.local_node.name.as_str();
@@ -418,7 +442,8 @@ impl StatusPublisher {
     /// Returns the states of backups, notifications, system updates and the pool, and collects their problems.
     fn feature_statuses(&self, round: Round<'_>, findings: &mut Findings) -> FeatureStatuses {
         let state = round.state;
-        let backup = self.backup.health.status(state);
+        let mut backup = self.backup.health.status(state);
+        backup.iter_mut().filter(|_| round.has_receiver()).for_each(site::suspend_backup_problems);
         findings.add(backup.iter().flat_map(|backup| backup.problems.clone()));
 
         let failing_receivers = receivers::failure_warnings(state);
@@ -453,7 +478,7 @@ impl StatusPublisher {
         let FeatureStatuses { backup, is_receiver_failing, updates, pool } = self.feature_statuses(round, findings);
 
         let root = self.root.status();
-        self.follow_promotions(record.map(|record| record.promoted), root.as_ref());
+        self.follow_promotions(record.map(|record| record.promoted), round.has_receiver(), root.as_ref());
         let RootStatus { services, addresses, hooks, files, hindrances, wrong: mistakes, .. } =
             root.unwrap_or_default();
 
@@ -466,7 +491,7 @@ impl StatusPublisher {
             writes_blocked: None,
             problems: Vec::new(),
             state: plan.state,
-            active: record.and_then(|record| name_of(record.node)),
+            active: record.filter(|record| !record.receives()).and_then(|record| name_of(record.node)),
             active_ready: plan.serves_until.is_some() && !rejects_clients,
             active_until: plan.serves_until,
             lease_remaining_ms: lease.map(|(_, end)| duration_millis(end.since(view.now))),
@@ -501,6 +526,7 @@ impl StatusPublisher {
                 .record_takeover_phases(TakeoverPhaseSample::from_round(view, plan), duration_millis(wall_now())),
             links: member_links(&self.cluster, view, plan, &nodes),
             operations: operation_statuses(state, cluster.majority),
+            site: self.cluster.site.status(state),
             ca_pem: state.trust.as_ref().map(|trust| trust.value.ca_certificates.concat()).unwrap_or_default(),
             cluster,
             nodes,
@@ -508,9 +534,9 @@ impl StatusPublisher {
     }
 
     /// Counts the changes of the active role, and records when the services of the generation `promoted` have started.
-    fn follow_promotions(&mut self, promoted: Option<Generation>, root: Option<&RootStatus>) {
+    fn follow_promotions(&mut self, promoted: Option<Generation>, has_receiver: bool, root: Option<&RootStatus>) {
         if promoted != self.promoted {
-            self.role_changes += u64::from(self.promoted.is_some());
+            self.role_changes += u64::from(self.promoted.is_some() && !has_receiver);
             self.promoted = promoted;
         }
         if promoted.is_some_and(|promoted| services::are_services_ready(root, promoted.into())) {
@@ -621,7 +647,7 @@ impl StatusPublisher {
         cluster.notes.extend(self.backup.target.untested_engine_note(me));
         cluster.notes.extend(declared_notes);
         cluster.notes.extend(drift::notes(state));
-        cluster.notes.extend(outdated_dsn_note(state, wall_now()));
+        cluster.notes.extend(outdated_dsn_note(state, wall_now()).filter(|_| !round.has_receiver()));
         cluster.notes.extend(self.database.untested_version_note(me));
         cluster.notes.extend(self.database.server_log.forgeable_prefix_note(me));
         cluster.notes.extend(self.database.warnings.reverted_settings_note().map(|note| format!("{me}: {note}")));
@@ -956,10 +982,12 @@ fn latest_report<'a>(
     view.heartbeats.peers.get(&node).map(|peer| (&peer.report, view.now.since(peer.proved_at)))
 }
 
-/// Returns the standbys that are streaming according to the active node, or `None` without a fresh report from it.
+/// Returns the standbys that are streaming according to the active node or the receiver, or `None` without a fresh
+/// report from it.
 fn streaming_standby_ids(cluster: &Cluster, view: &NodeView, plan: &NodePlan) -> Option<BTreeSet<NodeId>> {
-    let (report, age) = latest_report(cluster, view, plan, view.record.as_ref()?.assignment.node)?;
-    let is_new = report.state == NodeState::Active && age <= view.timing.report_max_age;
+    let assignment = &view.record.as_ref()?.assignment;
+    let (report, age) = latest_report(cluster, view, plan, assignment.node)?;
+    let is_new = (report.state == NodeState::Active || assignment.receives()) && age <= view.timing.report_max_age;
     let active = report.active.as_ref().filter(|_| is_new)?;
     Some(active.streaming.iter().map(|member| member.node).collect())
 }

@@ -51,6 +51,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<KeysFailure>,
     check::<NamedSources>,
     check::<Orders>,
+    check::<crate::cluster::site::messages::Pairing>,
     check::<PoolReports>,
     check::<PoolRules>,
     check::<PoolSettings>,

@@ -41,7 +41,7 @@ impl TakeoverPhaseSample {
             generation: record.generation,
             promoted: record.promoted,
             opened: record.opened,
-            is_mine: record.node == view.me,
+            is_mine: record.node == view.me && !record.receives(),
             is_ending: report.suspects >= record.generation
                 || view.heartbeats.peers.get(&record.node).is_some_and(has_resigned),
             is_barred: view.persistent.barred >= record.generation,

@@ -3,6 +3,8 @@
 //!
 //! The diagnosis is a function of what this node knows. No decision of the cluster depends on it.
 
+mod site;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -84,6 +86,8 @@ impl WritesBlockedDetector {
             found.next = found.next.replace(" (`systemctl start hasup`)", "");
         } else if status.cluster.no_database {
             found.summary = found.summary.replacen("Writes", "Services", 1);
+        } else if status.following_site().is_some() {
+            found = site::reword_for_follower(found);
         }
         Some(found)
     }
@@ -101,10 +105,19 @@ impl WritesBlockedDetector {
         let earlier = self.since.filter(|(known, _)| Some(*known) == reason);
         self.since = earlier.or(reason.map(|reason| (reason, facts.now)));
         let (reason, since) = self.since?;
+        if reason == WritesBlockedReason::SiteSwitchover && facts.now.since(since) >= site::STUCK_AFTER {
+            return site::diagnose_stuck_switchover(status, facts.assignment?);
+        }
         if facts.now.since(since) >= GRACE_PERIOD {
             return found;
         }
         match reason {
+            // The other site's report may be a moment older than the end of a site switchover.
+            WritesBlockedReason::NoWritingSite => None,
+            WritesBlockedReason::SiteUnconfirmed => {
+                let next = "Wait a few seconds. If this lasts, `hasup status` names the remedy.".to_owned();
+                found.map(|found| WritesBlocked { next, ..found })
+            }
             WritesBlockedReason::NoSynchronousStandby
                 if facts.assignment.is_some_and(|assignment| assignment.opened) =>
             {
@@ -168,7 +181,10 @@ fn diagnose(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) -> Option
             next,
         ));
     }
-    let found = diagnose_member(status, facts)?;
+    let found = match facts.assignment.filter(|assignment| assignment.site.is_some()) {
+        Some(assignment) => site::diagnose_paired(status, facts, assignment)?,
+        None => diagnose_member(status, facts)?,
+    };
     // Members with a different state look unreachable, and `hasup recover` would be the wrong advice.
     Some(match &facts.divergence {
         Some(report) => WritesBlocked {
@@ -208,12 +224,7 @@ fn diagnose_member(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) ->
     // If only hasup restarted on the active node, PostgreSQL keeps serving while the node reports `promoting`.
     let is_serving =
         active.state == Some(NodeState::Active) || (assignment.opened && active.state == Some(NodeState::Promoting));
-    let is_leased = |report: &&NodeReport| {
-        report.hears.contains(&active.id)
-            && report.grants == assignment.generation
-            && report.suspects < assignment.generation
-    };
-    if is_serving || (!active.is_reachable && facts.reports.values().any(is_leased)) {
+    if is_serving || diagnosis.is_leased_out_of_reach() {
         return None;
     }
     Some(diagnosis.without_active_node())
@@ -360,7 +371,7 @@ fn has_complete_database(report: &NodeReport) -> bool {
 
 /// Describes the node of the latest assignment and why it is not active.
 fn describe_former_active(status: &Status) -> String {
-    let node = status.active.as_ref().and_then(|name| status.node(name));
+    let node = status.assigned_node();
     node.map(|node| format!("{} was made active and {}", node.name, node.describe_inactive_state())).unwrap_or_default()
 }
 
@@ -390,6 +401,15 @@ struct QuorumDiagnosis<'a> {
 impl QuorumDiagnosis<'_> {
     fn report(&self, node: &NodeStatus) -> Option<&NodeReport> {
         self.facts.reports.get(&node.id).copied()
+    }
+
+    /// Returns whether the assigned node is unreachable from this one, but another node still grants it the lease.
+    fn is_leased_out_of_reach(&self) -> bool {
+        let generation = self.assignment.generation;
+        let is_leased = |report: &&NodeReport| {
+            report.hears.contains(&self.active.id) && report.grants == generation && report.suspects < generation
+        };
+        !self.active.is_reachable && self.facts.reports.values().any(is_leased)
     }
 
     fn stalled_primary(&self) -> Option<WritesBlocked> {

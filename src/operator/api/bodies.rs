@@ -47,6 +47,14 @@ pub struct PromoteBody {
     pub force: bool,
 }
 
+/// A request to make a site the writer by force.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SitePromoteBody {
+    /// Must be `true`: the commits that have not arrived from the other site will be missing.
+    pub accept_loss: bool,
+}
+
 /// A change of a node's settings. A field that is `None` stays unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

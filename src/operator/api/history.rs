@@ -24,8 +24,17 @@ const EVENT_TITLES: [(EventKind, &str); 11] = [
 
 /// Returns the kind of `event` in words for operators. JSON has the stored name instead.
 pub fn event_title(event: &HistoryEvent) -> String {
+    if event.is(EventKind::Assigned) && assigns_receiver(&event.why.step) {
+        return "new receiver".to_owned();
+    }
     let found = EVENT_TITLES.iter().find(|(kind, _)| event.is(*kind));
     found.map_or_else(|| event.kind.replace('_', " "), |(_, title)| (*title).to_owned())
+}
+
+/// Returns whether the `step` of a recorded assignment names a receiver. Its event has the same kind and details as that
+/// of a promotion.
+pub fn assigns_receiver(step: &str) -> bool {
+    step.contains(" becomes the receiver")
 }
 
 /// Returns the rule of `event`, unless it is a numbered protocol rule such as L18. Those are meant for hasup's

@@ -36,6 +36,7 @@ pub mod restored;
 pub mod roles;
 pub mod salvage;
 pub mod schemas;
+pub mod site;
 pub mod status;
 pub mod takeover;
 pub mod ui;

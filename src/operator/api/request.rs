@@ -17,6 +17,7 @@ use crate::pool::PoolRequest;
 use crate::postgres::DsnChoice;
 use crate::recovery::AuthenticatedEpochNotice;
 use crate::roles::RolesRequest;
+use crate::site::SiteRequest;
 use crate::updates::UpdatesRequest;
 
 /// The default time for which a member must be unreachable to count as terminated. Restarts and repairs usually take
@@ -293,6 +294,8 @@ pub enum NodeRequest {
     Updates(UpdatesRequest),
     /// Inspect, enable or disable the connection pool.
     Pool(PoolRequest),
+    /// Change which site of a pair writes, or end the pairing.
+    Site(SiteRequest),
     /// Shut the daemon down cleanly.
     Shutdown {
         /// Whether to hand over the active role first. Otherwise PostgreSQL keeps running under the guard.
@@ -317,6 +320,8 @@ impl NodeRequest {
             Self::PostgresSet { .. } | Self::AccessAdd { .. } | Self::AccessRemove { .. } => Duration::from_secs(30),
             // Up to six steps on all nodes.
             Self::PostgresTlsSet(_) => Duration::from_secs(120),
+            // Each site stops or promotes a node, and the other may take 20 s to answer.
+            Self::Site(_) => Duration::from_secs(120),
             // A few seconds per node, but minutes if a server has much WAL to replay.
             Self::PostgresRestart { .. } => Duration::from_secs(1200),
             Self::PasswordSet { .. } => Duration::from_secs(40),
@@ -405,6 +410,7 @@ impl NodeRequest {
             | Self::RecoverAcknowledge
             | Self::Rejoin { .. }
             | Self::Updates(_)
+            | Self::Site(_)
             | Self::Shutdown { .. } => false,
         }
     }

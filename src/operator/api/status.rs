@@ -25,6 +25,7 @@ use crate::pool::PoolStatus;
 use crate::problem::Problem;
 use crate::progress::ProgressStatus;
 use crate::schemas;
+use crate::site::{SiteRole, SiteStatus};
 use crate::takeover::TakeoverTimings;
 use crate::updates::UpdatesStatus;
 use crate::verdict::{prepend_problem, stale_status_problem};
@@ -78,7 +79,8 @@ pub struct Status {
     /// The state of the reporting node.
     #[schema(value_type = schemas::NodeState)]
     pub state: NodeState,
-    /// The name of the active node, according to the latest applied assignment.
+    /// The name of the active node, according to the latest applied assignment. `None` at a site that has a receiver
+    /// instead.
     pub active: Option<String>,
     /// Whether this node accepts client writes. If so, the role endpoints return 200 until `active_until`.
     pub active_ready: bool,
@@ -165,6 +167,9 @@ pub struct Status {
     /// The operations that are running. The cluster's notes describe them too. Empty without a quorum. Since 0.18.0.
     #[serde(default)]
     pub operations: Vec<OperationStatus>,
+    /// The state of the pair of sites. `None` if the cluster is not paired. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<SiteStatus>,
     /// The cluster's CA certificates as PEM, newest first. Served at `/v1/ca`.
     #[serde(skip)]
     pub ca_pem: String,
@@ -449,6 +454,11 @@ impl NodeStatus {
         }
     }
 
+    /// Returns whether the member's state is one in which a receiver holds its role. It may still copy the database.
+    pub fn can_receive(&self) -> bool {
+        matches!(self.state, Some(NodeState::Standby | NodeState::Joining | NodeState::Rejoining))
+    }
+
     /// Returns the member's state for operators, to whom a held-back member must not appear to be rejoining.
     pub fn describe_state(&self) -> String {
         match self.held_back_on {
@@ -655,6 +665,7 @@ impl Status {
             disks: Vec::new(),
             links: MemberLinks::default(),
             operations: Vec::new(),
+            site: None,
             ca_pem: String::new(),
         }
     }
@@ -680,6 +691,39 @@ impl Status {
     /// Returns the member named `name`.
     pub fn node(&self, name: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.name == name)
+    }
+
+    /// Returns the name of the receiver, which a site that does not write has in place of an active node.
+    pub fn receiver(&self) -> Option<&str> {
+        self.site.as_ref()?.receiver.as_deref()
+    }
+
+    /// Returns the name of the node from which the standbys stream: the active node, or the receiver.
+    pub fn assigned(&self) -> Option<&str> {
+        self.active.as_deref().or_else(|| self.receiver())
+    }
+
+    /// Returns the member that is the active node or the receiver.
+    pub fn assigned_node(&self) -> Option<&NodeStatus> {
+        self.node(self.assigned()?)
+    }
+
+    /// Returns "active node" or "receiver", whichever this cluster has.
+    pub fn role_name(&self) -> &'static str {
+        if self.receiver().is_some() { "receiver" } else { "active node" }
+    }
+
+    /// Returns the state of the pair if this cluster is the site that follows.
+    pub fn following_site(&self) -> Option<&SiteStatus> {
+        self.site.as_ref().filter(|site| site.role == SiteRole::Following)
+    }
+
+    /// Returns the state of `node` for operators, in which the receiver differs from the other standbys.
+    pub fn describe_state_of(&self, node: &NodeStatus) -> String {
+        match node.state {
+            Some(NodeState::Standby) if self.receiver() == Some(&node.name) => "receiver".to_owned(),
+            _ => node.describe_state(),
+        }
     }
 
     /// Returns the members that may vote, which are all but the replicas.

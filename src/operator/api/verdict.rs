@@ -39,8 +39,9 @@ impl MonitoringLevel {
 fn explains(cause: &Problem, effect: &Problem) -> bool {
     use ProblemCode::{
         BackupOverdue, CheckFailing, CommitsWaiting, DatabaseForeign, DatabaseMissing, FailoverLimit,
-        FilesNotReplicated, NoActiveNode, NoQuorum, NodeUnreachable, PoolFailed, PostgresFailed, StandbyNotStreaming,
-        TimelinesUnknown, TooFewVoters, UpdatePostponed, WalArchiveBehind, WritesBlocked,
+        FilesNotReplicated, NoActiveNode, NoQuorum, NoWritingSite, NodeUnreachable, PoolFailed, PostgresFailed,
+        SiteConflict, SiteLagging, SiteNotReady, SiteSwitchoverStuck, SiteUnconfirmed, SiteUnfenced, SiteUnreachable,
+        StandbyNotStreaming, TimelinesUnknown, TooFewVoters, UpdatePostponed, WalArchiveBehind, WritesBlocked,
     };
     let is_same_node = cause.subject.node == effect.subject.node;
     match (cause.code, effect.code) {
@@ -50,7 +51,15 @@ fn explains(cause: &Problem, effect: &Problem) -> bool {
             | WalArchiveBehind | BackupOverdue | UpdatePostponed,
         )
         | (WritesBlocked, NoActiveNode | CommitsWaiting | FailoverLimit)
-        | (StandbyNotStreaming, TooFewVoters) => true,
+        | (StandbyNotStreaming, TooFewVoters)
+        | (
+            NoQuorum | SiteUnconfirmed | SiteConflict | SiteSwitchoverStuck | NoWritingSite | SiteUnfenced,
+            SiteUnreachable | SiteLagging | SiteNotReady,
+        )
+        | (SiteConflict | SiteSwitchoverStuck, NoActiveNode)
+        | (SiteConflict, SiteUnfenced)
+        | (SiteUnreachable, SiteLagging | SiteNotReady)
+        | (SiteLagging, SiteNotReady) => true,
         (NodeUnreachable, PoolFailed)
         | (PostgresFailed | DatabaseMissing | DatabaseForeign | TimelinesUnknown, StandbyNotStreaming) => is_same_node,
         (_, ProblemCode::ProblemsUnknown) => is_same_node && stops_checks(cause.code),
@@ -111,6 +120,10 @@ pub fn code_of_blocked_writes(reason: WritesBlockedReason) -> ProblemCode {
     match reason {
         WritesBlockedReason::NoQuorum | WritesBlockedReason::AddressChanged => ProblemCode::NoQuorum,
         WritesBlockedReason::StoreDiverged => ProblemCode::StoreDiverged,
+        WritesBlockedReason::SiteSwitchoverStuck => ProblemCode::SiteSwitchoverStuck,
+        WritesBlockedReason::SiteUnconfirmed => ProblemCode::SiteUnconfirmed,
+        WritesBlockedReason::SiteConflict => ProblemCode::SiteConflict,
+        WritesBlockedReason::NoWritingSite => ProblemCode::NoWritingSite,
         _ => ProblemCode::WritesBlocked,
     }
 }
@@ -121,7 +134,8 @@ fn availability_problems(status: &Status) -> Vec<Problem> {
     let diagnosis = status.writes_blocked.as_ref().map(|blocked| (code_of_blocked_writes(blocked.reason), blocked));
     if let Some((code, blocked)) = diagnosis {
         let problem = Problem::new(code, format!("{} Next: {}", blocked.summary, blocked.next.trim_end_matches('.')));
-        problems.push(if code == ProblemCode::WritesBlocked { problem } else { problem.on_node(&status.me) });
+        let is_local = matches!(code, ProblemCode::NoQuorum | ProblemCode::StoreDiverged);
+        problems.push(if is_local { problem.on_node(&status.me) } else { problem });
     }
     let diagnosed = diagnosis.map(|(code, _)| code);
     if !status.cluster.majority && diagnosed != Some(ProblemCode::NoQuorum) {
@@ -133,8 +147,10 @@ fn availability_problems(status: &Status) -> Vec<Problem> {
     if status.cluster.writes_wait {
         problems.push(Problem::new(ProblemCode::CommitsWaiting, &status.cluster.failure_cost));
     }
-    let inactive = match status.active.as_ref().and_then(|name| status.node(name)) {
+    let inactive = match status.assigned_node() {
         None => Some("no node is active".to_owned()),
+        Some(node) if status.receiver().is_some() => (!node.can_receive())
+            .then(|| format!("{} was made the receiver and {}", node.name, node.describe_inactive_state())),
         Some(node) => (node.state != Some(NodeState::Active))
             .then(|| format!("{} was made active and {}", node.name, node.describe_inactive_state())),
     };
@@ -226,6 +242,22 @@ pub fn describe_servers(status: &Status) -> String {
     format!("{leader} is the leader, {count} {}", if count == 1 { "server" } else { "servers" })
 }
 
+/// Describes a cluster that has no problem by its active node or its receiver, and the number of its nodes.
+fn describe_healthy_cluster(status: &Status) -> String {
+    let assigned = status.assigned().unwrap_or_default();
+    let role = match (status.following_site(), status.receiver()) {
+        (Some(site), Some(_)) => format!("this site follows {}, {assigned} is the receiver", site.other.name),
+        (None, Some(_)) => format!("{assigned} is the receiver"),
+        (_, None) => format!("{assigned} is active"),
+    };
+
+    let nodes = status.nodes.len();
+    let unit = if nodes == 1 { "node" } else { "nodes" };
+    let others = status.nodes.iter().filter(|node| node.capabilities().holds_data).count() > 1;
+    let alone = if others || status.files.is_empty() { "" } else { ", mirrored directories have no copies" };
+    format!("{role}, {nodes} {unit}{alone}")
+}
+
 /// Evaluates the cluster status for monitoring. Returns the worst level and all reasons, worst first.
 pub fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>) {
     let problems = shown_problems(status);
@@ -233,14 +265,7 @@ pub fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>) {
         Some(ProblemSeverity::Critical) => MonitoringLevel::Critical,
         Some(ProblemSeverity::Warning) => MonitoringLevel::Warning,
         None if status.cluster.consul_servers => return (MonitoringLevel::Ok, vec![describe_servers(status)]),
-        None => {
-            let active = status.active.as_deref().unwrap_or_default();
-            let nodes = status.nodes.len();
-            let unit = if nodes == 1 { "node" } else { "nodes" };
-            let others = status.nodes.iter().filter(|node| node.capabilities().holds_data).count() > 1;
-            let alone = if others || status.files.is_empty() { "" } else { ", mirrored directories have no copies" };
-            return (MonitoringLevel::Ok, vec![format!("{active} is active, {nodes} {unit}{alone}")]);
-        }
+        None => return (MonitoringLevel::Ok, vec![describe_healthy_cluster(status)]),
     };
     (level, problems.into_iter().map(|problem| problem.message).collect())
 }

@@ -49,6 +49,16 @@ pub enum WritesBlockedReason {
     HandedBack,
     /// The database is being converted to another major version of PostgreSQL, or rolled back to the former one.
     MajorUpgrade,
+    /// The writes are moving from one site to the other.
+    SiteSwitchover,
+    /// A site switchover has lasted much longer than it should.
+    SiteSwitchoverStuck,
+    /// This site waits for the other to confirm that it has not taken over.
+    SiteUnconfirmed,
+    /// Both sites were promoted by force.
+    SiteConflict,
+    /// Each site follows the other.
+    NoWritingSite,
     /// A reason that only a later release knows.
     #[serde(other)]
     Unknown,

@@ -16,6 +16,7 @@ use super::commands::notify::NotifyFlags;
 use super::commands::pool::PoolFlags;
 use super::commands::restore::RestoreFlags;
 use super::commands::salvage::SalvageCommand;
+use super::commands::site::{FollowFlags, SiteCommand};
 use super::commands::start_from::FromFlags;
 use super::commands::token::TokenCommand;
 use super::commands::updates::{RebootFlags, UpdatesFlags};
@@ -182,6 +183,9 @@ pub enum Command {
         /// Startup flags.
         #[command(flatten)]
         begin: StartupFlags,
+        /// The cluster to follow.
+        #[command(flatten)]
+        follow: Box<FollowFlags>,
         /// The backups to restore.
         #[command(flatten)]
         restore: Box<FromFlags>,
@@ -314,6 +318,15 @@ pub enum Command {
         /// With --cancel: succeed if no switchover is scheduled
         #[arg(long, requires = "cancel", conflicts_with_all = ["node", "to", "at", "force"])]
         if_needed: bool,
+    },
+    /// Show the pair of sites, or change which one writes
+    ///
+    /// A second site is a cluster that `hasup start --follow` has created. Without a subcommand, the state of the pair is
+    /// shown. See `hasup manual sites`.
+    Site {
+        /// The subcommand. Without one, the pair is shown.
+        #[command(subcommand)]
+        command: Option<SiteCommand>,
     },
     /// Suspend automatic failover for manual maintenance
     ///

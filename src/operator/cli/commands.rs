@@ -45,6 +45,7 @@ pub(crate) mod roles;
 pub(crate) mod salvage;
 pub(crate) mod secret;
 pub(crate) mod services;
+pub(crate) mod site;
 pub(crate) mod start_from;
 pub(crate) mod startup;
 pub(crate) mod terminated;

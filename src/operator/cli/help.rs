@@ -12,6 +12,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         "Operate",
         &[
             "switchover",
+            "site",
             "pause",
             "resume",
             "nodes",

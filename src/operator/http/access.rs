@@ -170,6 +170,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         | NodeRequest::Backup(_)
         | NodeRequest::Notify(_)
         | NodeRequest::Pool(_)
+        | NodeRequest::Site(_)
         | NodeRequest::Shutdown { .. } => return Ok(()),
         // A retained API token, such as a removed node's, must not give access to the CA key and thus the whole
         // cluster.

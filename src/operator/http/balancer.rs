@@ -59,8 +59,7 @@ enum RoleEndpoint {
     Asynchronous,
     /// Patroni's `/read-only`.
     ReadOnly,
-    /// Patroni's `/standby-leader`: the leader of a cluster that replicates another cluster. Always 503, as hasup has
-    /// no such clusters.
+    /// Patroni's `/standby-leader`: the receiver of a site that follows another.
     StandbyLeader,
     /// Patroni's `/health`: PostgreSQL is running.
     Health,
@@ -123,7 +122,7 @@ impl RoleEndpoint {
             Self::ReadOnlySynchronous => "Succeeds on a synchronous standby and on the active node.",
             Self::Asynchronous => "Succeeds on a standby that is not synchronous.",
             Self::ReadOnly => "Succeeds on any node that serves reads.",
-            Self::StandbyLeader => "Always fails, as hasup has no standby clusters.",
+            Self::StandbyLeader => "Succeeds on the receiver of a site that follows another.",
             Self::Health => "Succeeds if PostgreSQL accepts connections.",
             Self::Liveness => "Succeeds if hasup's control loop is running.",
             Self::Readiness => "Succeeds on the active node and on a streaming standby.",
@@ -268,7 +267,7 @@ fn answer(
         RoleEndpoint::Replica => or_503(!is_active && reads_as_standby && is_within_limit),
         RoleEndpoint::Synchronous => or_503(!is_active && reads_as_standby && is_synchronous_standby(status)),
         RoleEndpoint::ReadOnlySynchronous => or_503(is_active || reads_as_standby && is_synchronous_standby(status)),
-        RoleEndpoint::StandbyLeader => or_503(false),
+        RoleEndpoint::StandbyLeader => or_503(reads_as_standby && is_following_receiver(status)),
         RoleEndpoint::Asynchronous => {
             or_503(!is_active && reads_as_standby && !is_synchronous_standby(status) && is_within_limit)
         }
@@ -292,6 +291,10 @@ fn answer(
 /// Returns whether this node is a streaming member of the synchronous standby set.
 fn is_synchronous_standby(status: &Status) -> bool {
     status.postgres.is_streaming && status.node(&status.me).is_some_and(|node| node.is_waited_for)
+}
+
+fn is_following_receiver(status: &Status) -> bool {
+    status.following_site().is_some() && status.receiver() == Some(&status.me)
 }
 
 fn serves_as_standby(status: &Status) -> bool {
@@ -342,7 +345,7 @@ impl LagLimit {
 }
 
 fn is_lag_within_bytes(status: &Status, limit: u64) -> bool {
-    let active = status.active.as_ref().and_then(|name| status.node(name));
+    let active = status.assigned_node();
     // A standby that is partitioned only from the active node would otherwise compare itself with an outdated position.
     let told_within = LAG_REPORT_MAX_AGE + Duration::from_millis(status.cluster.lease_ms);
     let is_told = status.postgres.is_streaming
@@ -351,7 +354,10 @@ fn is_lag_within_bytes(status: &Status, limit: u64) -> bool {
     let (end, shown) = (status.postgres.lsn, status.postgres.replayed_lsn);
     let unread = end.zip(shown).map_or(0, |(end, shown)| end.0.saturating_sub(shown.0));
     let lag = status.node(&status.me).and_then(|node| node.lag_bytes);
-    is_told && lag.is_some_and(|lag| lag.saturating_add(unread) <= limit)
+    // The nodes' lag is measured against the receiver, which is itself behind the other site.
+    let of_site = status.following_site().map_or(Some(0), |site| site.lag_bytes);
+    is_told
+        && lag.zip(of_site).is_some_and(|(lag, of_site)| lag.saturating_add(unread).saturating_add(of_site) <= limit)
 }
 
 /// Returns AMP's name for the state of the node that published `status`.
@@ -448,6 +454,7 @@ mod tests {
 
     use axum::http::Request;
     use hasup_api::handle::NodeHandle;
+    use hasup_api::site::{SiteRole, SiteStatus, example_site};
     use hasup_api::status::{NodeStatus, RaftRole};
     use hasup_base::role::RoleKind;
     use hasup_base::types::NodeId;
@@ -483,6 +490,19 @@ mod tests {
         };
         let role = RoleState { kind: standing, until: BootTime::from_millis(2000), ..RoleState::default() };
         super::answer(question, query, status, is_active(&role, status, query, now), None, now)
+    }
+
+    #[test]
+    fn receiver_is_a_replica_whose_lag_includes_that_of_its_site() {
+        let mut status = status_in_state(NodeState::Standby);
+        status.active = None;
+        status.site = Some(SiteStatus { lag_bytes: Some(1 << 30), ..example_site(SiteRole::Following) });
+        status.nodes = vec![NodeStatus { lag_bytes: Some(0), ..member(1, "", None) }];
+        let succeeds = |endpoint| answer(endpoint, &QueryParams::default(), &status, BootTime(0)).0 == StatusCode::OK;
+
+        assert!(succeeds(RoleEndpoint::StandbyLeader) && succeeds(RoleEndpoint::Replica));
+        assert!(!succeeds(RoleEndpoint::Primary) && !succeeds(RoleEndpoint::Cloudify));
+        assert!(!is_lag_within_bytes(&status, 1 << 29) && is_lag_within_bytes(&status, 1 << 31));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::pool::PoolState;
 use hasup_api::progress::ProgressStatus;
+use hasup_api::site::{SiteRole, SiteStatus};
 use hasup_api::status::{DiskUsage, Status};
 use hasup_api::verdict::{all_problems, evaluate_status};
 use hasup_base::sys::clock;
@@ -61,6 +62,26 @@ impl MetricsPage {
         }
         self.0.register(name, help, family);
     }
+}
+
+fn add_site_metrics(page: &mut MetricsPage, site: &SiteStatus, me: &str) {
+    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let truth = |is_so: bool| Some(i64::from(is_so));
+    let roles = SiteRole::ALL.map(|role| (vec![("role", role.as_str().to_owned())], i64::from(role == site.role)));
+    page.family("site_role", "1 for this site's current role in its pair, 0 for the others", roles.into_iter());
+    page.gauge("site_term", "Site term, which grows with each change of the writing site", Some(signed(site.term)));
+    page.gauge(
+        "site_receiver",
+        "Whether this node is its site's receiver",
+        truth(site.receiver.as_deref() == Some(me)),
+    );
+    page.gauge("site_other_reachable", "Whether the other site responds", truth(site.other.role.is_some()));
+
+    let lag_seconds = site.lag_ms.map(|lag_ms| signed(lag_ms / 1000));
+    page.gauge("site_lag_seconds", "Time by which the following site is behind", lag_seconds);
+    page.gauge("site_lag_bytes", "WAL that the following site lacks", site.lag_bytes.map(signed));
+    let is_ready = truth(site.takeover_obstacle.is_none());
+    page.gauge("site_can_take_over", "Whether the following site could take over without loss", is_ready);
 }
 
 fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Error> {
@@ -171,6 +192,9 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
         page.gauge("pool_clients", "Client connections to the pool", Some(signed(pool.clients)));
         page.gauge("pool_waiting_clients", "Clients that wait for a server connection", Some(signed(pool.waiting)));
         page.gauge("pool_server_connections", "Connections from the pool to PostgreSQL", Some(signed(pool.servers)));
+    }
+    if let Some(site) = &status.site {
+        add_site_metrics(&mut page, site, &status.me);
     }
     let backup = status.backup.as_ref();
     page.gauge("backup_enabled", "Whether backups are enabled", truth(backup.is_some_and(|backup| backup.enabled)));

@@ -7,10 +7,10 @@ use hasup_ha::state::NodeState;
 /// The time that a failover takes in addition to the lease duration, rounded up. It is usually a fraction of a second.
 const FAILOVER_OVERHEAD_SECONDS: u64 = 1;
 
-/// Returns whether no node is known to be active now.
+/// Returns whether no node is known to be active now. A site that follows expects none, so a retry would not help there.
 pub(super) fn has_no_active_node(status: &Status) -> bool {
     let active = status.active.as_ref().and_then(|name| status.node(name));
-    active.is_none_or(|node| node.state != Some(NodeState::Active))
+    status.following_site().is_none() && active.is_none_or(|node| node.state != Some(NodeState::Active))
 }
 
 /// Returns the `Retry-After` value in seconds: the typical failover time with the cluster's current lease duration.

@@ -14,6 +14,7 @@ mod pool;
 mod recovery;
 mod roles;
 mod settings;
+mod site;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ pub(super) fn register(table: &mut RouteTable) {
     recovery::register(table);
     roles::register(table);
     settings::register(table);
+    site::register(table);
     status::register(table);
     updates::register(table);
 }

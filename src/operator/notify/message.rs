@@ -34,6 +34,7 @@ pub(crate) fn format_time(at_ms: u64) -> String {
 fn label(notification: &Notification) -> &'static str {
     match (notification.kind, notification.severity) {
         (NotificationKind::ActiveNode, _) => "NEW ACTIVE NODE",
+        (NotificationKind::WritingSite, _) => "NEW WRITING SITE",
         (NotificationKind::Resolved, _) => "RESOLVED",
         (NotificationKind::Test, _) => "TEST",
         (NotificationKind::Problem | NotificationKind::Escalated, Severity::Critical) => "CRITICAL",
@@ -59,8 +60,9 @@ impl Message {
     /// Returns one line with the cluster's name and the most important notification.
     pub(crate) fn subject(&self) -> String {
         let importance = |it: &&Notification| match it.kind {
+            NotificationKind::WritingSite => 4,
             NotificationKind::ActiveNode => 3,
-            _ if self.is_open(it) && it.severity == Severity::Critical => 4,
+            _ if self.is_open(it) && it.severity == Severity::Critical => 5,
             _ if self.is_open(it) => 2,
             NotificationKind::Resolved => 1,
             NotificationKind::Problem | NotificationKind::Escalated | NotificationKind::Test => 0,

@@ -36,6 +36,8 @@ pub enum NotificationKind {
     Resolved,
     /// An operator tests the receiver.
     Test,
+    /// The writes have moved to this site, or away from it. Since 0.24.0.
+    WritingSite,
 }
 
 /// One event for operators.

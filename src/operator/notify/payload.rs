@@ -85,6 +85,9 @@ fn alertmanager(message: &Message, now_ms: u64) -> Value {
             NotificationKind::ActiveNode => {
                 alerts.push(alert("HasupActiveNodeChanged", it, it.severity, now_ms + EVENT_LIFETIME_MS));
             }
+            NotificationKind::WritingSite => {
+                alerts.push(alert("HasupWritingSiteChanged", it, it.severity, now_ms + EVENT_LIFETIME_MS));
+            }
             NotificationKind::Test => alerts.push(alert("HasupTest", it, it.severity, now_ms + EVENT_LIFETIME_MS)),
             // Alertmanager tells nobody about an alert that arrives already ended.
             NotificationKind::Problem if !message.is_open(it) => {

@@ -97,7 +97,7 @@ pub(super) async fn perform(visit: &Visit<'_>, path: &str) -> Result<Outcome, Ap
     require_quorum(visit.status)?;
     // The page may have been open for long, or sent twice.
     if matches!(name, "switchover" | "promote")
-        && query.get("from") != Some(visit.status.active.as_deref().unwrap_or_default())
+        && query.get("from") != Some(visit.status.assigned().unwrap_or_default())
     {
         let text = "The active role has moved since this page was loaded. Nothing was done. Look at the overview";
         return Err(ApiError::new(ErrorCode::Conflict, text));
@@ -138,7 +138,12 @@ pub(super) async fn perform(visit: &Visit<'_>, path: &str) -> Result<Outcome, Ap
 }
 
 fn role_change_effects(status: &Status) -> Vec<(Tone, String)> {
-    let from = status.active.as_deref().unwrap_or("the active node");
+    let from = status.assigned().unwrap_or("the active node");
+    if status.receiver().is_some() {
+        let moved = format!("Another node replaces {from} as the receiver. The writes stay where they are.");
+        return vec![(Tone::Info, moved)];
+    }
+
     let mut all = Vec::new();
     if !status.cluster.no_database {
         all.push((
@@ -160,9 +165,10 @@ fn role_change_effects(status: &Status) -> Vec<(Tone, String)> {
 
 fn switchover(status: &Status) -> Confirmation {
     let standbys = status.voting_nodes().filter(|node| node.state == Some(NodeState::Standby));
+    let standbys = standbys.filter(|node| status.receiver() != Some(&node.name));
     let fields = html! {
-        (hidden_field("from", status.active.as_deref().unwrap_or_default()))
-        label { "New active node"
+        (hidden_field("from", status.assigned().unwrap_or_default()))
+        label { "New " (status.role_name())
             select name="to" {
                 option value="" { "The best standby" }
                 @for node in standbys { option value=(node.name) { (node.name) " (priority " (node.priority) ")" } }
@@ -179,7 +185,7 @@ fn switchover(status: &Status) -> Confirmation {
 
 fn promote(status: &Status, node: &NodeStatus) -> Confirmation {
     let fields = html! {
-        (hidden_field("from", status.active.as_deref().unwrap_or_default())) (hidden_field("node", &node.name))
+        (hidden_field("from", status.assigned().unwrap_or_default())) (hidden_field("node", &node.name))
     };
     Confirmation {
         title: format!("Promote {}", node.name),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hasup_api::error::ApiError;
-use hasup_api::history::{event_title, rule_for_operators};
+use hasup_api::history::{assigns_receiver, event_title, rule_for_operators};
 use hasup_api::members::member_name;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
@@ -157,12 +157,13 @@ pub(super) async fn render_explanation(visit: &Visit<'_>) -> Result<Page, ApiErr
     let ApiResponse::Why(why) = visit.handle.request(NodeRequest::Why { at }).await? else {
         return Err(unexpected_response());
     };
+    let role = if assigns_receiver(&why.step) { "the receiver" } else { "active" };
     let change = why.active.as_ref().zip(why.since_ms).map(|(active, since_ms)| {
         let before = why.before.as_ref().filter(|before| *before != active);
         (
             "Change",
             html! {
-                (active) " became active at " (time(since_ms)) @if let Some(before) = before { ", after " (before) }
+                (active) " became " (role) " at " (time(since_ms)) @if let Some(before) = before { ", after " (before) }
             },
         )
     });
@@ -190,7 +191,7 @@ pub(super) async fn render_explanation(visit: &Visit<'_>) -> Result<Page, ApiErr
         (observations("Interrupted jobs", &why.jobs))
     };
     let title =
-        why.active.as_ref().map_or("Why no node is active".to_owned(), |node| format!("Why {node} became active"));
+        why.active.as_ref().map_or("Why no node is active".to_owned(), |node| format!("Why {node} became {role}"));
     Ok(Page::new(&title, None, html! { a.button href="/ui/events" { "All events" } }, body))
 }
 

@@ -173,7 +173,7 @@ fn alerts(status: &Status) -> Html {
                 @else { (me) " cannot reach a majority of the voters, so its view of the others may be outdated." }
             }))
         } @else if status.writes_blocked.is_some() {
-            (banner(Tone::Critical, "No writes.", blocked))
+            (banner(Tone::Critical, if status.following_site().is_some() { "" } else { "No writes." }, blocked))
         }
         @if let Some(writer) = minority_writer {
             (banner(Tone::Critical, "Minority writes.", html! {

@@ -37,7 +37,7 @@ fn box_edge(from: Point, to: Point) -> Point {
 
 /// Returns the CSS class and the label of the line between two members.
 fn describe_link(status: &Status, from: &NodeStatus, to: &NodeStatus) -> (&'static str, &'static str) {
-    let is_source = status.active.as_ref() == Some(&from.name);
+    let is_source = status.assigned() == Some(&from.name);
     let reports = [reaches(status, from, to), reaches(status, to, from)];
     if reports.contains(&Some(false)) {
         ("broken", "no contact")
@@ -59,7 +59,7 @@ fn describe_link(status: &Status, from: &NodeStatus, to: &NodeStatus) -> (&'stat
 /// Draws the members on an ellipse with the active node at the top, and a line between each pair.
 pub(super) fn diagram(status: &Status) -> Html {
     let mut nodes: Vec<&NodeStatus> = status.nodes.iter().collect();
-    nodes.sort_by_key(|node| (status.active.as_ref() != Some(&node.name), node.capabilities().is_replica()));
+    nodes.sort_by_key(|node| (status.assigned() != Some(&node.name), node.capabilities().is_replica()));
     if nodes.is_empty() {
         return empty("No members are known yet.");
     }
@@ -93,7 +93,7 @@ pub(super) fn diagram(status: &Status) -> Html {
                 }
             }
             @for (node, (x, y)) in nodes.iter().zip(&centres) {
-                @let (tone, state) = describe_state(node);
+                @let (tone, state) = describe_state(status, node);
                 g.node.(tone.class()) {
                     title { (node.name) }
                     rect x=(x - BOX.0) y=(y - BOX.1) width=(2.0 * BOX.0) height=(2.0 * BOX.1) rx="9" {}

@@ -2,6 +2,7 @@
 
 use hasup_api::pool::PoolStatus;
 use hasup_api::problem::Problem;
+use hasup_api::site::{SiteRole, SiteStatus};
 use hasup_api::status::{NodeStatus, Status};
 use hasup_api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
 use hasup_api::zones::describe_nodes_without_zone;
@@ -11,7 +12,8 @@ use hasup_ha::state::NodeState;
 use maud::{Html, html};
 
 use super::components::{
-    LIVE, Page, Tone, answer, badge, card, dash, message_list, messages, prose, rough_duration, table, text, time, url,
+    LIVE, Page, Tone, answer, badge, card, dash, facts, message_list, messages, prose, rough_duration, table, text,
+    time, url,
 };
 use super::{Visit, events, network, procedure};
 
@@ -31,7 +33,7 @@ fn describe_level(level: MonitoringLevel) -> (Tone, &'static str) {
 }
 
 /// Returns the tone and the name of a member's state.
-pub(super) fn describe_state(node: &NodeStatus) -> (Tone, String) {
+pub(super) fn describe_state(status: &Status, node: &NodeStatus) -> (Tone, String) {
     let Some(state) = node.state else { return (Tone::Critical, "unreachable".to_owned()) };
     let tone = match state {
         NodeState::Active => Tone::Good,
@@ -44,12 +46,12 @@ pub(super) fn describe_state(node: &NodeStatus) -> (Tone, String) {
         | NodeState::Paused => Tone::Warning,
         NodeState::Minority | NodeState::ActiveMinority | NodeState::Fenced | NodeState::Failed => Tone::Critical,
     };
-    (tone, node.describe_state().replace('_', " "))
+    (tone, status.describe_state_of(node).replace('_', " "))
 }
 
 /// Returns a standby's lag in bytes, if it is known.
 pub(super) fn lag_of(status: &Status, node: &NodeStatus) -> Option<u64> {
-    let active = status.node(status.active.as_deref()?)?;
+    let active = status.assigned_node()?;
     node.lag_bytes.filter(|_| node.is_reachable && active.is_reachable && node.id != active.id)
 }
 
@@ -77,7 +79,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     let body = html! {
         div.answers {
             (answer("health", "Cluster health", tone, verdict, summary))
-            (active_node(visit))
+            @if status.receiver().is_some() { (receiver(status)) } @else { (active_node(visit)) }
             (tolerance(status))
         }
         @if !problems.is_empty() {
@@ -86,6 +88,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
         @if !operations.is_empty() {
             (card("Running operations", messages(operations.iter().map(|it| (Tone::Info, it.as_str())))))
         }
+        @if let Some(site) = &status.site { section.card #sites { h2 { "Sites" } (sites(site)) } }
         section.card #nodes { h2 { "Nodes" } (nodes(status, can_act)) }
         @if !status.cluster.zones.is_empty() { section.card #zones { h2 { "Zones" } (zones(status)) } }
         div.columns {
@@ -136,6 +139,48 @@ fn active_node(visit: &Visit<'_>) -> Html {
     show(Tone::Good, &node.name, detail)
 }
 
+/// Renders the answer that replaces the active node at a site that does not write.
+fn receiver(status: &Status) -> Html {
+    let show = |tone, value: &str, detail| answer("active", "Receiver", tone, value, detail);
+    let name = status.receiver().unwrap_or_default();
+    if !status.cluster.majority || status.not_a_member.is_some() {
+        return show(Tone::Critical, "Unknown", html! { "The last that " (status.me) " knows of is " (name) "." });
+    }
+    if let Some(node) = status.node(name).filter(|node| !node.can_receive()) {
+        let detail = html! { (name) " was made the receiver and " (node.describe_inactive_state()) "." };
+        return show(Tone::Critical, "None", detail);
+    }
+    match status.following_site() {
+        Some(site) => {
+            show(Tone::Good, name, html! { "This site follows " (site.other.name) ", and serves only reads." })
+        }
+        None => show(Tone::Warning, name, text("This site accepts no writes at present.")),
+    }
+}
+
+fn sites(site: &SiteStatus) -> Html {
+    let role_badge = |role: Option<SiteRole>| match role {
+        Some(role @ SiteRole::Writing) => badge(Tone::Good, &role.to_string()),
+        Some(role @ SiteRole::Following) => badge(Tone::Neutral, &role.to_string()),
+        Some(role @ (SiteRole::TakingOver | SiteRole::HandingOver)) => badge(Tone::Warning, &role.to_string()),
+        Some(role @ (SiteRole::Asking | SiteRole::Conflict)) => badge(Tone::Critical, &role.to_string()),
+        None => badge(Tone::Warning, &site.other.describe_role()),
+    };
+    let other =
+        html! { (site.other.name) " " (role_badge(site.other.role)) " " small { (site.other.nodes.join(", ")) } };
+
+    let mut rows = vec![
+        ("This site", role_badge(Some(site.role))),
+        ("Other site", other),
+        ("Term", text(site.term)),
+        ("Lag", text(site.describe_lag())),
+    ];
+    rows.extend(site.newest_commit_ms.map(|at_ms| ("Newest commit that arrived", time(at_ms))));
+    rows.push(("Takeover", prose(&site.describe_takeover())));
+    rows.extend((!site.not_followed.is_empty()).then(|| ("Does not follow", text(site.not_followed.join(", ")))));
+    facts(rows)
+}
+
 fn tolerance(status: &Status) -> Html {
     let cluster = &status.cluster;
     let survived = if cluster.paused.is_some() || status.not_a_member.is_some() { 0 } else { cluster.losses_survived };
@@ -167,8 +212,9 @@ fn notes(status: &Status) -> Vec<String> {
 }
 
 fn nodes(status: &Status, can_act: bool) -> Html {
+    let can_promote = can_act && status.receiver().is_none();
     let rows = status.nodes.iter().map(|node| {
-        let (tone, state) = describe_state(node);
+        let (tone, state) = describe_state(status, node);
         let action = |page: &str| url(page, &[("node", &node.name)]);
         [
             html! {
@@ -180,7 +226,7 @@ fn nodes(status: &Status, can_act: bool) -> Html {
                 @if let Some(delay) = &node.delay { small { "as of " (delay.describe_data_time()) } }
                 @if let Some(source) = &node.streams_from { small { "from " (source) } }
                 @else if node.delay.is_some() && node.is_reachable { small { "not streaming" } }
-                @if can_act && node.state == Some(NodeState::Standby) && node.capabilities().holds_data {
+                @if can_promote && node.state == Some(NodeState::Standby) && node.capabilities().holds_data {
                     " " a.button.small href=(action("actions/promote")) aria-label={ "Promote " (node.name) } {
                         "Promote"
                     }

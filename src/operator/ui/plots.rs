@@ -122,6 +122,7 @@ fn format_length(milliseconds: u64) -> String {
 fn describe(availability: &Availability) -> (&str, Tone) {
     match availability {
         Availability::Active(node) => (node, Tone::Good),
+        Availability::Following => ("Following the other site", Tone::Good),
         Availability::Gap => ("No writes", Tone::Critical),
         Availability::NoQuorum => ("No quorum here", Tone::Warning),
         Availability::MinorityWrites => ("Minority writes", Tone::Critical),

@@ -76,7 +76,7 @@ impl TimelineRecorder {
             let status = Arc::clone(&published.borrow_and_update());
             has_settled = has_settled
                 || started.elapsed() > STARTUP_GRACE
-                || matches!(Availability::of(&status), Availability::Active(_));
+                || matches!(Availability::of(&status), Availability::Active(_) | Availability::Following);
             if has_settled && self.history().timeline.record(&status, duration_millis(wall_now())) {
                 changed.notify_one();
             }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use hasup_api::status::Status;
+use hasup_api::writes_blocked::{WritesBlocked, WritesBlockedReason};
 use hasup_ha::state::NodeState;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,8 @@ pub(crate) enum Availability {
     NoQuorum,
     /// The observing node accepts writes without a quorum.
     MinorityWrites,
+    /// This site follows the other one.
+    Following,
 }
 
 impl Availability {
@@ -37,6 +40,10 @@ impl Availability {
         }
         if !status.cluster.majority || status.not_a_member.is_some() {
             return Self::NoQuorum;
+        }
+        let is_expected = |it: &WritesBlocked| it.reason != WritesBlockedReason::NoWritingSite;
+        if status.following_site().is_some() && status.writes_blocked.as_ref().is_none_or(is_expected) {
+            return Self::Following;
         }
         let active = status.active.as_deref().and_then(|name| status.node(name));
         let serving = active

@@ -22,6 +22,7 @@ impl fmt::Display for NodeDisplayName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         NAMES.with_borrow(|names| match names.get(&self.0) {
             Some(name) => f.write_str(name),
+            None if self.0 == NodeId::OTHER_SITE => f.write_str("the other site"),
             None => write!(f, "node {}", self.0),
         })
     }

@@ -57,6 +57,9 @@ counter! {
 const EPOCH_NUMBER_SHIFT: u32 = 32;
 
 impl NodeId {
+    /// Stands for the other site of a pair where WAL comes from there or is kept for it. No member has this id.
+    pub const OTHER_SITE: Self = Self(u64::MAX);
+
     /// Returns a value that displays this node by name in a message.
     pub fn display_name(self) -> NodeDisplayName {
         NodeDisplayName(self)

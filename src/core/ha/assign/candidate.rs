@@ -178,7 +178,7 @@ pub(super) fn preference(planner: &LeaderPlanner<'_>, node: NodeId) -> Candidate
         may_have_minority_files: may_have_minority_files(planner, node),
         has_not_given_up: !has_given_up,
         suitability: suitability.min(Suitability::Unknown),
-        is_other_node: node != planner.a.node,
+        is_other_node: node != planner.a.node || super::sites::is_role_changing(planner),
         is_ready: suitability == Suitability::Ready,
         priority: member.map_or(0, |member| member.priority),
     }

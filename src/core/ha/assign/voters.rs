@@ -18,9 +18,9 @@ fn desired_voters(planner: &LeaderPlanner<'_>, current: &BTreeSet<NodeId>) -> BT
     // A node that lost its Raft log could vote twice in one term.
     let remembers = |node: NodeId| !planner.view.goals.without_log.contains(&node);
     let is_ready = |node: NodeId, member: &MemberView| {
-        let is_counted = match planner.may_confirm(node, planner.a.node) {
+        let is_counted = match planner.may_confirm(node, planner.a.node) && !planner.a.receives() {
             true => set.is_some_and(|set| set.members.iter().any(|data| data.node == node)),
-            // A standby in the active node's zone is in no set (L36).
+            // A standby in the active node's zone is in no set (L36), and a receiver has none (L38).
             false => streaming.iter().any(|data| data.node == node),
         };
         // Without a database, the Raft log is all that a voter needs (L31).

@@ -12,6 +12,7 @@ use crate::plan::{NodeWaitReason, Step};
 use crate::quorum::majority_of_every;
 use crate::record::DataMember;
 use crate::record::{Assignment, ResignReason, SwitchoverGoal, SyncStandbySet};
+use crate::site::SitePhase;
 use crate::state::NodeState;
 use crate::suitability::Suitability;
 use crate::view::{AppliedAssignment, EffectiveSyncStandbyNames, NodeView, PostgresJob, SyncStandbyNames};
@@ -63,6 +64,10 @@ impl ActivePlanner<'_> {
     fn reason_to_resign(&self) -> Option<ResignReason> {
         let view = self.view;
         let generation = self.a.generation;
+        if self.a.site_phase().is_some_and(|phase| !matches!(phase, SitePhase::Writing | SitePhase::HandingOver)) {
+            // The other site may be writing (L38).
+            return Some(ResignReason::Superseded);
+        }
         // The promotion timeout restarts while WAL replay makes progress: starting over, here or elsewhere, would take
         // longer.
         let moved_at = if view.is_stopping { BootTime(0) } else { view.postgres.replay_progress_at };
@@ -84,7 +89,8 @@ impl ActivePlanner<'_> {
             return None;
         }
         if view.postgres.cleanly_stopped.is_some_and(|stopped| stopped.generation >= armed) {
-            let is_switchover = view.goals.switchover.as_ref().is_some_and(|goal| self.a.covers_generation(goal.from));
+            let is_switchover = self.is_site_handing_over()
+                || view.goals.switchover.as_ref().is_some_and(|goal| self.a.covers_generation(goal.from));
             return Some(if is_switchover { ResignReason::Switchover } else { ResignReason::Stopping });
         }
         if view.job == Some(PostgresJob::StoppingCleanly) {
@@ -351,13 +357,17 @@ impl ActivePlanner<'_> {
         ordered.filter(|goal| self.a.covers_generation(goal.from))
     }
 
-    /// Returns whether a handover can start: a switchover is requested and its target is streaming, or this node is
-    /// shutting down anyway.
+    fn is_site_handing_over(&self) -> bool {
+        self.a.site_phase() == Some(SitePhase::HandingOver)
+    }
+
+    /// Returns whether a handover can start: a switchover is requested and its target is streaming, the writes move to
+    /// the other site, or this node is shutting down anyway.
     fn can_hand_over(&self) -> bool {
         let standbys = &self.view.postgres.standbys;
         let streams = |node: NodeId| standbys.keys().any(|member| member.node == node);
         let is_ready = |goal: &SwitchoverGoal| goal.to.map_or(!standbys.is_empty(), streams);
-        self.a.opened && (self.view.is_stopping || self.pending_switchover().is_some_and(is_ready))
+        self.a.opened && (self.view.is_stopping || self.is_site_handing_over() || self.pending_switchover().is_some_and(is_ready))
     }
 
     /// Plans a checkpoint and then a clean shutdown of PostgreSQL if a switchover was requested or hasup is stopping.

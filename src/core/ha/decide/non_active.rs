@@ -9,7 +9,7 @@ use hasup_base::types::{BootTime, DataIncarnation, Generation, NodeId, WalPositi
 use super::{PlanBuilder, end_superseded_role, wait_for_job, wal_fetch};
 use crate::heartbeat::{ActiveNodeReport, FinalWalPosition, PeerView};
 use crate::persistent_state::DataState;
-use crate::plan::{NodeWaitReason, Step};
+use crate::plan::{NodeWaitReason, SiteWait, Step};
 use crate::quorum::majority_of_every;
 use crate::record::{Assignment, DataMember, MinorityPolicy, ResignReason, SyncStandbySet};
 use crate::state::NodeState;
@@ -122,6 +122,7 @@ impl NonActivePlanner<'_> {
             && !view.is_probing_epoch
             && self.is_member()
             && view.goals.pause.is_none()
+            && self.a.site.is_none()
     }
 
     /// Returns the generation that the guard is still armed for. Its role must end, as this node is not active (L5).
@@ -233,7 +234,7 @@ impl NonActivePlanner<'_> {
         own.map(|record| record.generation).max().filter(|_| is_ended)
     }
 
-    fn state(&self) -> NodeState {
+    pub(super) fn state(&self) -> NodeState {
         let view = self.view;
         if !view.holds_database() {
             return NodeState::Witness;
@@ -399,9 +400,14 @@ impl NonActivePlanner<'_> {
             return;
         }
         draft.grants = (!view.is_replica()).then_some((self.a.node, generation));
-        if !view.holds_database() || !view.has_database() {
-            return;
+        if view.holds_database() && view.has_database() {
+            self.replicate(draft);
         }
+    }
+
+    /// Replicates from the active node or, on a receiver, from the other site.
+    pub(super) fn replicate(&self, draft: &mut PlanBuilder<'_>) {
+        let view = self.view;
         if let Some(job) = view.running_job() {
             wait_for_job(job, draft);
             return;
@@ -413,6 +419,14 @@ impl NonActivePlanner<'_> {
         if view.is_replica() && self.has_source_of_newer_assignment() {
             // That source may already send a timeline that the stored assignment does not know, and which is no divergence.
             self.keep_postgres_running(draft);
+            return;
+        }
+        if self.a.receives() && !self.has_live_primary() && view.persistent.data != DataState::Empty {
+            // The source may be on another history for now, so a comparison with it would prove nothing (L38).
+            self.keep_postgres_running(draft);
+            if !view.postgres.is_streaming {
+                draft.add_wait_reason(self.wait_for_source());
+            }
             return;
         }
         match view.persistent.data {
@@ -442,9 +456,27 @@ impl NonActivePlanner<'_> {
         source.is_some_and(|peer| peer.report.record > self.a.generation)
     }
 
-    /// Returns the node to stream from: the active node, or a standby that a replica has chosen.
+    /// Returns the node to stream from: the origin, or a standby that a replica has chosen.
     fn source(&self) -> NodeId {
-        self.view.replica_source.unwrap_or(self.a.node)
+        self.view.replica_source.unwrap_or_else(|| self.origin())
+    }
+
+    /// Returns the node whose history this one follows: the assigned node, or on a receiver the other site.
+    fn origin(&self) -> NodeId {
+        if self.is_receiver() { NodeId::OTHER_SITE } else { self.a.node }
+    }
+
+    /// Returns whether this node is the receiver. No other assigned node replicates.
+    fn is_receiver(&self) -> bool {
+        self.a.node == self.view.me
+    }
+
+    fn wait_for_source(&self) -> NodeWaitReason {
+        match self.is_receiver() {
+            true => NodeWaitReason::OtherSite(SiteWait::Source),
+            false if self.a.receives() => NodeWaitReason::Receiver { node: self.a.node },
+            false => NodeWaitReason::RebuildSource { node: self.a.node },
+        }
     }
 
     /// Returns this node's ID with its current data incarnation.
@@ -459,7 +491,7 @@ impl NonActivePlanner<'_> {
         let is_named = self.a.commit_sets.iter().any(|set| set.members.contains(&own));
         if self.a.opened && !is_named && self.has_live_primary() {
             draft.state = self.state_during_rebuild();
-            draft.add_step(Step::CopyDatabase { from: self.a.node, generation: self.a.generation });
+            draft.add_step(Step::CopyDatabase { from: self.origin(), generation: self.a.generation });
         } else {
             self.follow_if_possible(draft);
             draft.add_wait_reason(NodeWaitReason::SafeToRebuild);
@@ -484,9 +516,9 @@ impl NonActivePlanner<'_> {
 
     fn plan_base_backup(&self, draft: &mut PlanBuilder<'_>) {
         if !self.has_live_primary() {
-            draft.add_wait_reason(NodeWaitReason::RebuildSource { node: self.a.node });
-        } else if self.a.opened {
-            draft.add_step(Step::CopyDatabase { from: self.a.node, generation: self.a.generation });
+            draft.add_wait_reason(self.wait_for_source());
+        } else if self.a.opened || self.is_receiver() {
+            draft.add_step(Step::CopyDatabase { from: self.origin(), generation: self.a.generation });
         } else {
             draft.add_wait_reason(NodeWaitReason::AssignmentEstablished);
         }
@@ -512,12 +544,13 @@ impl NonActivePlanner<'_> {
             // Commits continue without this node, and an operator may have caused the divergence on purpose.
             draft.add_wait_reason(NodeWaitReason::RebuildAfterPause);
         } else if !self.has_live_primary() {
-            draft.add_wait_reason(NodeWaitReason::RebuildSource { node: self.a.node });
+            draft.add_wait_reason(self.wait_for_source());
         } else if self.view.persistent.data != DataState::Intact
+            || self.is_receiver()
             || (self.a.opened && !self.may_hold_needed_commits())
             || self.has_to_be_rebuilt()
         {
-            draft.add_step(Step::Rejoin { from: self.a.node, generation: self.a.generation });
+            draft.add_step(Step::Rejoin { from: self.origin(), generation: self.a.generation });
         } else {
             draft.add_wait_reason(NodeWaitReason::SafeToRebuild);
         }
@@ -537,6 +570,10 @@ impl NonActivePlanner<'_> {
     /// Returns whether the active node currently reports that it is the primary of this assignment. No data is
     /// destroyed for a rebuild without a live source.
     fn has_live_primary(&self) -> bool {
+        if self.is_receiver() {
+            let other = self.view.other_site.filter(|other| other.is_fresh(self.view.now));
+            return other.and_then(|other| other.report.source).is_some_and(|end| end.timeline == self.a.timeline);
+        }
         self.view.heartbeats.peers.get(&self.a.node).is_some_and(|peer| {
             let is_primary = |active: &ActiveNodeReport| active.is_primary && active.generation >= self.a.promoted;
             peer.is_fresh(self.view.now, &self.view.timing) && peer.report.active.as_ref().is_some_and(is_primary)
@@ -591,7 +628,7 @@ impl NonActivePlanner<'_> {
             return;
         }
         if is_unproven && view.postgres.position.is_some() {
-            draft.add_step(Step::CheckLineage { node: self.a.node, promoted: self.a.promoted });
+            draft.add_step(Step::CheckLineage { node: self.origin(), promoted: self.a.promoted });
             return;
         }
         if self.is_following() && view.postgres.is_streaming {
@@ -626,7 +663,7 @@ impl NonActivePlanner<'_> {
         if self.can_follow_from(position) {
             self.follow(draft);
         } else {
-            draft.add_step(Step::CheckLineage { node: self.a.node, promoted: self.a.promoted });
+            draft.add_step(Step::CheckLineage { node: self.origin(), promoted: self.a.promoted });
         }
     }
 
@@ -642,16 +679,15 @@ impl NonActivePlanner<'_> {
     /// Returns whether WAL that ends at `position` is a prefix of the active node's. Shorter WAL on the same timeline
     /// always is, because only one node creates each timeline (L13).
     fn can_follow_from(&self, position: WalPosition) -> bool {
-        position.timeline == self.a.timeline
-            || (position.timeline == self.a.start.timeline && position.lsn <= self.a.start.lsn)
+        position.timeline == self.a.timeline || self.a.is_before_promotion(position)
     }
 
     /// Returns whether the active node confirms that this node's current data incarnation is streaming. The WAL
-    /// receiver reports streaming before it really is. No node lists a replica, on whose data nothing relies.
+    /// receiver reports streaming before it really is. No node lists a replica or a receiver, on whose data no commit relies.
     fn is_streaming_confirmed(&self) -> bool {
         let active = self.view.heartbeats.peers.get(&self.a.node).and_then(|peer| peer.report.active.as_ref());
         let is_listed = active.is_some_and(|active| active.streaming.contains(&self.own_data_member()));
-        self.view.postgres.is_streaming && (is_listed || self.view.is_replica())
+        self.view.postgres.is_streaming && (is_listed || self.view.is_replica() || self.is_receiver())
     }
 
     fn is_following(&self) -> bool {
@@ -675,14 +711,14 @@ impl NonActivePlanner<'_> {
         let is_answered = |peer: &PeerView| peer.is_fresh(self.view.now, &self.view.timing);
         if self.view.address_claim == RecordedAddressStatus::Moved {
             draft.add_wait_reason(NodeWaitReason::AddressUpdate);
-        } else if !self.view.heartbeats.peers.get(&self.source()).is_some_and(is_answered) {
+        } else if !self.is_receiver() && !self.view.heartbeats.peers.get(&self.source()).is_some_and(is_answered) {
             draft.add_wait_reason(NodeWaitReason::HeartbeatResponse { node: self.source() });
         } else {
             draft.add_step(Step::Follow(ReplicationSource { node: self.source(), generation: self.a.generation }));
         }
     }
 
-    fn keep_postgres_running(&self, draft: &mut PlanBuilder<'_>) {
+    pub(super) fn keep_postgres_running(&self, draft: &mut PlanBuilder<'_>) {
         let view = self.view;
         if let Some(job) = view.running_job() {
             wait_for_job(job, draft);

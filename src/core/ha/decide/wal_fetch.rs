@@ -101,7 +101,7 @@ impl WalFetchPlanner<'_> {
     /// candidate as good as this node.
     fn plan_new_fetch(&self) -> Option<WalFetch> {
         let view = self.view;
-        let own = view.postgres.position?;
+        let own = self.a.counted_position(view.postgres.position?);
         let sources = self.peers().filter_map(|(node, _)| Some((node, self.position_to_fetch(node)?)));
         let (from, until) = sources.max_by_key(|(node, at)| (*at, std::cmp::Reverse(*node)))?;
 
@@ -122,7 +122,8 @@ impl WalFetchPlanner<'_> {
         // The good candidate with the most WAL fetches, because it has the least to transfer.
         let is_furthest = |(node, peer): (NodeId, &PeerView)| {
             // A node that is already fetching reports no final position, but still reports its current one.
-            let is_ahead = peer.report.data.is_some_and(|data| data.is_intact && data.position > Some(own));
+            let position = peer.report.data.filter(|data| data.is_intact).and_then(|data| data.position);
+            let is_ahead = position.is_some_and(|position| self.a.counted_position(position) > own);
             !(is_ahead && self.is_good_candidate(node, peer))
         };
         let may_start = self.peers().all(is_furthest) && self.a.is_wal_prefix(own, until);
@@ -134,7 +135,7 @@ impl WalFetchPlanner<'_> {
         let view = self.view;
         let own = view.postgres.position.map(|position| PositionReport {
             incarnation: view.persistent.incarnation,
-            position,
+            position: self.a.counted_position(position),
             resigned: view.persistent.resigned,
         });
         self.peers().filter_map(|it| self.position_report_of(it)).chain(own.map(|own| (view.me, own))).collect()
@@ -202,13 +203,15 @@ impl WalFetchPlanner<'_> {
         !self.view.mutations.is_active(Mutation::FetchFromUnbarred)
     }
 
-    /// Returns the final WAL position that a node reported after revoking the current generation.
+    /// Returns the final WAL position that a node reported after revoking the current generation, as the leader
+    /// counts it (L38).
     fn final_position_in(&self, report: &NodeReport) -> Option<WalPosition> {
         let data = report.data.filter(|data| data.is_intact)?;
         if !self.fetch_awaits_revocation() {
             return data.position;
         }
-        data.stated.filter(|stated| stated.under >= self.a.generation).map(|stated| stated.position)
+        let stated = data.stated.filter(|stated| stated.under >= self.a.generation)?;
+        Some(self.a.counted_position(stated.position))
     }
 
     fn position_report_of(&self, (node, peer): (NodeId, &PeerView)) -> Option<(NodeId, PositionReport)> {

@@ -39,6 +39,7 @@ fn leader_view(count: u64, reports: Reports<'_>) -> ClusterView {
         commit_sets: vec![SyncStandbySet::none()],
         opened: true,
         since_opened: Vec::new(),
+        site: None,
     };
     let report = |(node, unreached): &(u64, &[u64])| (NodeId(*node), unreached.iter().copied().map(NodeId).collect());
     ClusterView {
@@ -68,6 +69,7 @@ fn leader_view(count: u64, reports: Reports<'_>) -> ClusterView {
         not_streaming_since: BTreeMap::new(),
         has_database: true,
         allows_even_voters: true,
+        was_unattended: false,
     }
 }
 

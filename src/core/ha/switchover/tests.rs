@@ -32,6 +32,7 @@ fn assignment() -> Assignment {
         commit_sets: Vec::new(),
         opened: true,
         since_opened: Vec::new(),
+        site: None,
     }
 }
 

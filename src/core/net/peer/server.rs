@@ -27,6 +27,7 @@ use super::frame::{Frame, NON_MEMBER_PAYLOAD_MAX, PAYLOAD_MAX, append_frame, rea
 use super::join::{JoinGrant, JoinRefusal, JoinRequest, PREVIEW_FRAME_ID, PreviewRequest, PreviewResponse, TokenProof};
 use super::message::{PeerRefusal, PeerRequest, PeerResponse, PeerVerdict, PeerWelcome, RequestEnvelope};
 use super::prepare_socket;
+use super::site::{IDLE_TIMEOUT, PAIRING_FRAME_ID, SITE_FRAME_ID};
 use crate::tls::{CertificateInfo, NodeIdentity, PeerProtocol, TlsContext};
 
 /// Timeout for the TLS handshake of an incoming peer connection. A member needs milliseconds.
@@ -77,6 +78,12 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Returns what the node `name` would receive by joining. Rate limits and the token are as for a join.
     fn preview_join(&self, token: TokenProof, name: NodeName) -> BoxFuture<'_, PreviewResponse>;
+
+    /// Responds to a new cluster's request to pair. Rate limits and the token are as for a join.
+    fn pair(&self, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
+
+    /// Responds to an encrypted request of the other site. Returns `None` if it is not from that site.
+    fn respond_to_site(&self, sealed: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>>;
 }
 
 /// The state shared by all connections of one peer server.
@@ -185,6 +192,8 @@ async fn handle_connection(stream: TcpStream, remote: SocketAddr, shared: Arc<Se
             shared.handshakes.lock().release(number);
             match asked {
                 Some(frame) if frame.id == PREVIEW_FRAME_ID => handle_preview(stream, remote, &shared, frame).await,
+                Some(frame) if frame.id == PAIRING_FRAME_ID => handle_pairing(stream, remote, &shared, frame).await,
+                Some(frame) if frame.id == SITE_FRAME_ID => serve_other_site(stream, &shared, frame).await,
                 Some(frame) => handle_join(stream, remote, &shared, frame).await,
                 None => {}
             }
@@ -448,5 +457,38 @@ async fn handle_preview(mut stream: TlsStream<TcpStream>, remote: SocketAddr, sh
     append_frame(&mut bytes, frame.id, &codec::encode_for_non_member(&answer));
     if write_with_timeout(&mut stream, &bytes).await.is_ok() {
         let _ = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
+    }
+}
+
+async fn handle_pairing(mut stream: TlsStream<TcpStream>, remote: SocketAddr, shared: &ServerState, frame: Frame) {
+    if shared.throttle.lock().attempt(remote.ip(), Instant::now()).is_err() {
+        return;
+    }
+    let Ok(_permit) = shared.joins.try_acquire() else { return };
+    let Ok(response) = timeout(JOIN_TIMEOUT, shared.service.pair(frame.payload)).await else { return };
+
+    let mut bytes = zeroize::Zeroizing::new(Vec::new());
+    append_frame(&mut bytes, frame.id, &zeroize::Zeroizing::new(response));
+    if write_with_timeout(&mut stream, &bytes).await.is_ok() {
+        let _ = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
+    }
+}
+
+/// Serves the requests of the other site, one at a time. Any other client gets one empty response.
+async fn serve_other_site(mut stream: TlsStream<TcpStream>, shared: &ServerState, mut frame: Frame) {
+    loop {
+        let Ok(response) = timeout(MAX_REQUEST_TIMEOUT, shared.service.respond_to_site(frame.payload)).await else {
+            return;
+        };
+        let mut bytes = Vec::new();
+        append_frame(&mut bytes, SITE_FRAME_ID, response.as_deref().filter(|it| it.len() <= PAYLOAD_MAX).unwrap_or_default());
+        if write_with_timeout(&mut stream, &bytes).await.is_err() || response.is_none() {
+            return;
+        }
+
+        let Ok(Ok(Some(next))) = timeout(IDLE_TIMEOUT, read_frame(&mut stream, NON_MEMBER_PAYLOAD_MAX)).await else {
+            return;
+        };
+        frame = next;
     }
 }

@@ -76,6 +76,14 @@ struct TestService {
 }
 
 impl PeerService for TestService {
+    fn pair(&self, _request: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn respond_to_site(&self, _sealed: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>> {
+        Box::pin(async { None })
+    }
+
     fn preview_join(
         &self,
         _: super::join::TokenProof,

@@ -68,6 +68,7 @@ pub(super) fn check_member_can_read_state(state: &ReplicatedState, member: &Memb
             Gate::Replicas,
             state.members.values().chain(state.left_behind.values()).any(|it| it.capabilities().is_replica()),
         ),
+        (Gate::Sites, state.assignment.as_ref().is_some_and(|assignment| assignment.site.is_some())),
         (Gate::DatabaseService, DATABASE_SERVICE_RECORDS.iter().any(|name| state.records.contains_key(*name))),
     ];
     let kinds = GATED_KINDS.map(|(kind, gate)| (gate, state.catalog.access.all(kind).next().is_some()));

@@ -363,9 +363,11 @@ impl ReplicatedState {
         if let Some(replica) = replicas.find(|replica| assignment_depends_on(assignment, replica.id)) {
             return Err(CommandRejection::MemberInSets { id: replica.id }.into());
         }
+        if let Some(old) = releases::member_too_old_for(self, Gate::Sites).filter(|_| assignment.site.is_some()) {
+            return Err(CommandRejection::TooOld { name: old.name.clone(), version: old.version.clone() }.into());
+        }
         if let Some(old) = &self.assignment {
-            // Within a generation, only the sets and `opened` may change. A generation has one node and is never
-            // reused.
+            // A generation has one node and is never reused.
             let same = old.generation == assignment.generation && old.node == assignment.node;
             if !(same || old.generation < assignment.generation) {
                 let (current, offered) = (old.generation, assignment.generation);

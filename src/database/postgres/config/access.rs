@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::adopted_tls::AdoptedTls;
 use super::hba::{
     CLOSED_HEADER, POOL_ROLE_RULES, guard_certificate_rules, render_adopted_hba, render_closed_hba, render_hba,
-    render_ident,
+    render_ident, with_other_site,
 };
 use super::hba_includes::FlattenedAuthFile;
 use super::operator_tls;
@@ -93,7 +93,7 @@ pub fn effective_part(hba: &str) -> &str {
 pub fn are_in_force(postgres: &Postgres, rules: &[String]) -> bool {
     match &postgres.access.inputs.lock().admission {
         Admission::Closed => false,
-        Admission::Inherited(text) => render(postgres, rules).is_ok_and(|wanted| wanted == *text),
+        Admission::Inherited(text) => render(postgres, rules).is_ok_and(|wanted| wanted == with_other_site(text, false)),
         Admission::Open(current) => current == rules,
     }
 }
@@ -272,7 +272,7 @@ async fn invalid_lines(
     Ok(messages.collect())
 }
 
-fn rewrite(postgres: &Postgres) -> Result<(), PgError> {
+pub(crate) fn rewrite(postgres: &Postgres) -> Result<(), PgError> {
     let inputs = postgres.access.inputs.lock();
     write_hba(postgres, &inputs.admission)?;
     // If the members are not known yet, a start or the daemon's first membership check writes the file.
@@ -305,13 +305,12 @@ fn write_ident(postgres: &Postgres, members: &BTreeSet<NodeName>) -> Result<(), 
 }
 
 fn render_admission(postgres: &Postgres, admission: &Admission) -> Result<String, PgError> {
-    match admission {
-        Admission::Closed => {
-            Ok(render_closed_hba(has_own_tls(postgres) || operator_tls::requires_password(postgres.layout())))
-        }
-        Admission::Inherited(text) => Ok(text.clone()),
-        Admission::Open(rules) => render(postgres, rules),
-    }
+    let hba = match admission {
+        Admission::Closed => render_closed_hba(has_own_tls(postgres) || operator_tls::requires_password(postgres.layout())),
+        Admission::Inherited(text) => text.clone(),
+        Admission::Open(rules) => render(postgres, rules)?,
+    };
+    Ok(with_other_site(&hba, exists(&postgres.layout().site_passfile())?))
 }
 
 fn has_own_tls(postgres: &Postgres) -> bool {

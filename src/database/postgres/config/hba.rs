@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use hasup_base::types::NodeName;
 
-use super::settings::{FETCH_ROLE, REPLICATION_ROLE, REWIND_ROLE, SUPERUSER};
+use super::settings::{FETCH_ROLE, REPLICATION_ROLE, REWIND_ROLE, SITE_ROLE, SUPERUSER};
 
 /// The rules that let the connection pool look up passwords, whatever the operator's rules say. An idle connection to
 /// `template1` would make `CREATE DATABASE` fail.
@@ -62,8 +62,19 @@ fn hasup_role_hba_rules(uses_password: bool) -> String {
     format!(
         "hostssl replication  {REPLICATION_ROLE},{FETCH_ROLE} all {method}\n\
          hostssl postgres     {REWIND_ROLE},{REPLICATION_ROLE} all {method}\n\
-         host    all,replication {REPLICATION_ROLE},{FETCH_ROLE},{REWIND_ROLE} all reject\n"
+         host    all,replication {REPLICATION_ROLE},{FETCH_ROLE},{REWIND_ROLE} all reject\n\
+         {SITE_ROLE_REJECTION}"
     )
+}
+
+/// The rule that keeps the other site's role from logging in like a client.
+const SITE_ROLE_REJECTION: &str = "host    all,replication hasup_site all reject\n";
+
+/// Returns `hba` with the rule that admits the other site of a pair, or without it.
+pub(crate) fn with_other_site(hba: &str, is_admitted: bool) -> String {
+    let admission = format!("hostssl replication,postgres {SITE_ROLE} all scram-sha-256\n");
+    let without = hba.replacen(&admission, "", 1);
+    if is_admitted { without.replacen(SITE_ROLE_REJECTION, &(admission + SITE_ROLE_REJECTION), 1) } else { without }
 }
 
 /// Rejects the superuser and the pool's role ahead of the first rule that asks for a certificate. Otherwise a rule for

@@ -138,12 +138,14 @@ pub fn presented_files(postgres: &Postgres) -> SslPaths {
 /// The file outlasts the operator's CA, as connection strings name it.
 pub(crate) fn ca_bundle(layout: &PostgresLayout, own: &SslPaths) -> Result<Option<Vec<u8>>, PgError> {
     let of_operator = read_optional(&path_of(layout, SERVER_CA_FILE))?;
-    if of_operator.is_none() && !exists(&layout.servers_ca_file())? {
+    let of_other_site = read_optional(&layout.site_ca_file())?;
+    if of_operator.is_none() && of_other_site.is_none() && !exists(&layout.servers_ca_file())? {
         return Ok(None);
     }
 
     let mut bundle = std::fs::read(&own.ca).map_err(file_error("read", &own.ca))?;
     bundle.extend(of_operator.unwrap_or_default());
+    bundle.extend(of_other_site.unwrap_or_default());
     Ok(Some(bundle))
 }
 

@@ -22,6 +22,8 @@ pub const REPLICATION_ROLE: &str = "hasup_replication";
 pub const FETCH_ROLE: &str = "hasup_fetch";
 /// The role with which `pg_rewind` and a resumed base backup read the source's files.
 pub const REWIND_ROLE: &str = "hasup_rewind";
+/// The role with which the other site of a pair does all of the above. No commit waits for it.
+pub const SITE_ROLE: &str = "hasup_site";
 /// The superuser of clusters that hasup creates. It can connect only over the Unix socket.
 pub const SUPERUSER: &str = "postgres";
 /// A standby name that no standby has. With it in `synchronous_standby_names`, commits wait indefinitely (L15).
@@ -244,6 +246,8 @@ pub enum SslMode {
     VerifyCa,
     /// The certificate must also match the host name.
     VerifyFull,
+    /// The server belongs to the other site. The pairing's password authenticates both ends, with channel binding.
+    OtherSite,
 }
 
 /// Another node's PostgreSQL server, as the source of replication, a base backup or a rewind.
@@ -278,6 +282,8 @@ pub enum WalReceiverIdentity {
     Fetch,
     /// A replica. Commits never wait for its name either (L37), so it has the role of a fetch.
     Replica(NodeId),
+    /// The receiver of a site that follows, under a name that no member of the writing site can have (L38).
+    Site,
 }
 
 /// The start of the `application_name` of a replica's WAL receiver.
@@ -288,6 +294,7 @@ impl WalReceiverIdentity {
         match self {
             Self::Standby(_) => REPLICATION_ROLE,
             Self::Fetch | Self::Replica(_) => FETCH_ROLE,
+            Self::Site => SITE_ROLE,
         }
     }
 
@@ -295,13 +302,14 @@ impl WalReceiverIdentity {
         match self {
             Self::Standby(member) => member.to_string(),
             Self::Fetch => "hasup_fetch".to_owned(),
+            Self::Site => SITE_ROLE.to_owned(),
             Self::Replica(node) => format!("{REPLICA_NAME_PREFIX}n{}", node.0),
         }
     }
 
     pub(crate) fn key_file(self) -> &'static str {
         match self {
-            Self::Standby(_) | Self::Replica(_) => STANDBY_KEY_FILE,
+            Self::Standby(_) | Self::Replica(_) | Self::Site => STANDBY_KEY_FILE,
             Self::Fetch => FETCH_KEY_FILE,
         }
     }
@@ -324,6 +332,11 @@ pub(crate) fn conninfo_generation(conninfo: &str) -> Option<Generation> {
 }
 
 impl SourceServer {
+    /// Returns the role with which this node logs in for the purpose of `role`.
+    pub(crate) fn role_for<'a>(&self, role: &'a str) -> &'a str {
+        if self.ssl_mode == SslMode::OtherSite { SITE_ROLE } else { role }
+    }
+
     /// Renders a libpq connection string that authenticates with a certificate, or with a password and channel binding,
     /// which also authenticates the server. The secret stays in its file.
     pub fn conninfo(&self, role: &str, database: Option<&str>, application: &str, ssl: &SslPaths) -> String {
@@ -332,12 +345,12 @@ impl SourceServer {
         let mut pairs = vec![
             ("host", vec![self.host.as_str(); places].join(",")),
             ("port", vec![self.port.to_string(); places].join(",")),
-            ("user", role.to_owned()),
+            ("user", self.role_for(role).to_owned()),
             ("application_name", application.to_owned()),
         ];
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let checked = match self.ssl_mode {
-            SslMode::VerifyCa => "verify-ca",
+            SslMode::VerifyCa | SslMode::OtherSite => "verify-ca",
             SslMode::VerifyFull => "verify-full",
         };
         pairs.extend(match &ssl.passfile {
@@ -494,7 +507,7 @@ const REJECT_POOL_LOGINS_LINE: &str = "hasup.rejects_pool_logins = on\n";
 /// them, commits would wait for each new one.
 const STANDBY_WAL_KEEP_LINE: &str = "wal_keep_size = 64MB\n";
 
-/// The `dynamic.conf` line that keeps the queries on a replica from holding back VACUUM on the primary.
+/// The `dynamic.conf` line that keeps the queries on a replica or at the other site from holding back VACUUM on the primary.
 const REPLICA_FEEDBACK_LINE: &str = "hot_standby_feedback = off\n";
 
 /// Renders the contents of `dynamic.conf`.
@@ -502,11 +515,13 @@ pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
     // A raised value is meant for consumers, which also need that WAL after a failover.
     let keeps_less_wal =
         !dynamic.primary_conninfo.is_empty() && !dynamic.raised_limits.contains_key(RaisableLimit::WAL_KEEP_SIZE.name);
+    // The slots of the other site have the names of its own members.
+    let is_remote = dynamic.primary_conninfo.contains(&format!("user='{SITE_ROLE}'"));
     let mut text = format!(
         "# Written by hasup while PostgreSQL runs.\nprimary_conninfo = {}\nprimary_slot_name = {}\n\
          synchronous_standby_names = {}\n{}{}",
         quote_conf_value(&dynamic.primary_conninfo),
-        quote_conf_value(&dynamic.primary_slot_name),
+        quote_conf_value(if is_remote { "" } else { &dynamic.primary_slot_name }),
         quote_conf_value(&dynamic.sync_names),
         if keeps_less_wal { STANDBY_WAL_KEEP_LINE } else { "" },
         // Write no line for `on`, so that an operator's own value stays in effect.
@@ -521,13 +536,13 @@ pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
     for (name, value) in &dynamic.raised_limits {
         let _infallible = writeln!(text, "{name} = {}", quote_conf_value(value));
     }
-    if dynamic.primary_conninfo.contains(&format!("application_name='{REPLICA_NAME_PREFIX}")) {
+    if is_remote || dynamic.primary_conninfo.contains(&format!("application_name='{REPLICA_NAME_PREFIX}")) {
         text.push_str(REPLICA_FEEDBACK_LINE);
     }
     if dynamic.apply_delay_ms > 0 {
         let _infallible = writeln!(text, "recovery_min_apply_delay = '{}'", dynamic.apply_delay_ms);
     }
-    if dynamic.syncs_slots && !dynamic.primary_conninfo.is_empty() {
+    if dynamic.syncs_slots && !dynamic.primary_conninfo.is_empty() && !is_remote {
         text.push_str(SYNC_SLOTS_LINE);
     }
     if !dynamic.synchronized_standby_slots.is_empty() {

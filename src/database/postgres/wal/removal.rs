@@ -15,7 +15,7 @@ use crate::{PgError, Postgres, file_error, remote_session};
 /// # Errors
 /// Fails if either server does not respond within `limit`, or if the local WAL cannot be read.
 pub async fn is_removed_by(postgres: &Postgres, source: &SourceServer, limit: Duration) -> Result<bool, PgError> {
-    let mut session = remote_session::open(source, &postgres.ssl(), REWIND_ROLE, "hasup", limit).await?;
+    let mut session = remote_session::open(source, &postgres.ssl_for(source), REWIND_ROLE, "hasup", limit).await?;
     let files = session.query("list its WAL files", "select pg_ls_dir('pg_wal', true, false)", limit).await?;
 
     // The position is read second, so that the standby cannot have passed a segment that the source then removed.

@@ -3,6 +3,7 @@
 //! [`hasup_ha::guards`] selects the obstacles that count. The status adds what no heartbeat carries, such as the pools.
 
 use hasup_api::backup::InPlaceRestoreState;
+use hasup_api::site::SiteRole;
 use hasup_api::status::{NodeStatus, Status};
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
@@ -39,16 +40,19 @@ pub(super) fn cluster_obstacle(
     }
 
     // While this node is away, the other data nodes must be able to take over. An update may cure its own warnings.
-    let active = status.active.as_ref().and_then(|name| status.node(name));
-    let of_active = active.map(|node| readiness_of(node.id)).unwrap_or_default();
+    let of_active = status.assigned_node().map(|node| readiness_of(node.id)).unwrap_or_default();
     let mut others = nodes.iter().filter(|(node, _)| node.name != status.me && node.capabilities().holds_data);
     if let Some((node, obstacle)) = others.find_map(|(node, it)| Some((node, update_obstacle(it, &of_active)?))) {
         let reason = format!("{} {}", node.name, obstacle.phrase());
         return Some(Obstacle { reason, is_routine: obstacle.kind() == ObstacleKind::Unknown });
     }
 
-    if status.active.is_none() || (status.cluster.writes_wait && needs_own_health) {
+    if status.assigned().is_none() || (status.cluster.writes_wait && needs_own_health) {
         return Some(Obstacle::problem("writes are blocked"));
+    }
+    if let Some(site) = status.site.as_ref().filter(|it| !matches!(it.role, SiteRole::Writing | SiteRole::Following)) {
+        let is_routine = matches!(site.role, SiteRole::TakingOver | SiteRole::HandingOver);
+        return Some(Obstacle { reason: format!("this site is {}", site.role), is_routine });
     }
     let backup = status.backup.as_ref()?;
     let restore = backup.in_place_restore.as_ref().map(|restore| restore.state);
@@ -83,26 +87,44 @@ pub(super) fn node_problem(status: &Status, node: &NodeStatus, readiness: &Readi
     if pools.any(|pool| !pool.state.is_working() || pool.problem.is_some()) {
         return Some(format!("the pool on {name} has a problem"));
     }
-    if expected != NodeState::Standby {
+    // An outage of the other site, from which a receiver streams, must not hold up this site's updates.
+    if expected != NodeState::Standby || status.receiver() == Some(name) {
         return None;
     }
     if !status.links.streaming.contains(&node.id) && !node.is_following_replica() {
-        return Some(format!("{name} does not replicate from the active node"));
+        return Some(format!("{name} does not replicate from the {}", status.role_name()));
     }
     if node.delay.is_none() && node.lag_bytes.max(node.replay_lag_bytes).is_some_and(|lag| lag > LAG_BYTES_MAX) {
-        return Some(format!("{name} lags behind the active node"));
+        return Some(format!("{name} lags behind the {}", status.role_name()));
     }
-    let mut replicas = status.mirrored.iter().filter(|replica| replica.node == *name && !replica.equal);
+    // Without an active node, a mirrored directory has no source.
+    let mirrored = status.mirrored.iter().filter(|_| status.receiver().is_none());
+    let mut replicas = mirrored.filter(|replica| replica.node == *name && !replica.equal);
     let stale = replicas.find(|replica| replica.unknown || replica.incomplete || replica.lag_ms > FILES_LAG_MS_MAX)?;
     Some(format!("the mirrored directory {} is not up to date on {name}", stale.name))
 }
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::site::example_site;
     use hasup_ha::heartbeat::NodeReport;
 
     use super::*;
     use crate::status::publish::tests::standby_status;
+
+    #[test]
+    fn following_site_can_spare_a_node_while_its_standbys_stream_from_the_receiver() {
+        let mut status = Status { site: Some(example_site(SiteRole::Following)), ..Status::starting("n1") };
+        status.nodes = (1..=3).map(standby_status).collect();
+        status.links.streaming = [NodeId(2), NodeId(3)].into();
+        let reason = |status: &Status| {
+            cluster_obstacle(status, true, |_| Readiness::of_report(&NodeReport::default())).map(|it| it.reason)
+        };
+        assert_eq!(reason(&status), None);
+
+        status.links.streaming.remove(&NodeId(3));
+        assert_eq!(reason(&status).as_deref(), Some("n3 does not replicate from the receiver"));
+    }
 
     #[test]
     fn own_obstacle_never_postpones_a_reboot_but_that_of_another_node_does() {

@@ -29,7 +29,9 @@ impl SlotCopies {
     /// Queries the active node for its slots and, only if it has any, the standbys for their copies.
     pub(super) async fn query(cluster: &Cluster, user_slots: &UserSlotSync) -> Self {
         let state = cluster.store.state();
-        let Some(active) = state.assignment.as_ref().map(|record| record.value.node) else { return Self::default() };
+        // A receiver is a standby, and has no slots that the others copy.
+        let record = state.assignment.as_ref().filter(|record| !record.receives());
+        let Some(active) = record.map(|record| record.node) else { return Self::default() };
         if !cluster.local_node.has_database || !all_members_support(&state, Gate::SlotCopies) {
             return Self::default();
         }

@@ -190,6 +190,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet { members: [member(2), member(3)].into(), k: 1 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         }
     }
 

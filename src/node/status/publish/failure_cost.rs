@@ -80,6 +80,10 @@ pub(super) fn describe_failure_cost(
         _ if !nodes.iter().any(|node| node.state == Some(NodeState::Active)) => {
             "No node accepts writes at present. What the cluster waits for is shown below, or by `hasup status` on the new active node.".to_owned()
         }
+        (Some(_), 0 | 1) if record.is_some_and(|record| record.site.is_some()) => {
+            "This site has one data node. Losing it stops writes until the other site is promoted, which loses the \
+             commits that have not arrived there.".to_owned()
+        }
         (Some(_), 0 | 1) => "This is the only node. Losing it stops writes, and loses all data that is not in a backup.".to_owned(),
         (Some(set), 2) if set.k > 0 && !set.members.iter().any(|member| lives(member.node)) => {
             "Writes wait, because the only standby is unreachable. If it is not back in time (`degrade_after` in \
@@ -220,6 +224,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet { members: [member(2), member(3)].into(), k: 1 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let spares = |record: &Assignment| [1, 2, 3, 4].map(|node| is_spare(record, NodeId(node)));
         assert_eq!(spares(&record), [false, false, false, true]);
@@ -274,6 +279,7 @@ mod tests {
             commit_sets: vec![SyncStandbySet { members: [member].into(), k: 1 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let cost = |record: &Assignment, nodes: &[NodeStatus]| describe_failure_cost(Some(record), true, nodes, &[]);
         assert!(cost(&record, &nodes).starts_with("Losing the standby loses no data"));

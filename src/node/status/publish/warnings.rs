@@ -10,6 +10,7 @@ use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
 
 use crate::cluster::replicas::stays_as_replica;
+use crate::cluster::site::has_receiver;
 use crate::cluster::zones::zones_of;
 use crate::database::cluster_settings::join_with_and;
 
@@ -97,8 +98,11 @@ pub(super) fn member_warnings(
     let has_database = |node: &&NodeStatus| node.capabilities().holds_data && node.held_back_on.is_none();
     let others = || nodes.iter().filter(has_database).filter(|node| Some(node.id) != active);
     if others().next().is_some() && others().all(|node| node.nofailover) {
-        let message = "every node that could take over is marked nofailover. If the active node is lost, writes stop \
-            until it is back, or until you remove a mark with `hasup nodes set NODE nofailover=false`";
+        let cost = if has_receiver(state) { "this site stops following" } else { "writes stop" };
+        let message = format!(
+            "every node that could take over is marked nofailover. If the active node is lost, {cost} until it is back, \
+             or until you remove a mark with `hasup nodes set NODE nofailover=false`"
+        );
         warnings.push(Problem::new(ProblemCode::NoFailoverCandidate, message));
     }
     for (node, zone) in &zones_of(state).refused {
@@ -213,6 +217,7 @@ mod tests {
                 commit_sets: Vec::new(),
                 opened: true,
                 since_opened: Vec::new(),
+                site: None,
             };
             state.assignment = Some(Versioned { value: Arc::new(assignment), index: 1 });
             too_few_voters_warning(&state).is_some()

@@ -1,11 +1,13 @@
 //! Tests of the blocked-writes diagnosis with synthetic reports. `raft-tests/process/blocked_writes.rs` follows the advice on
 //! real nodes.
 
+use hasup_api::site::{SiteRole, example_site};
 use hasup_api::status::{CheckStatus, PauseStatus};
 use hasup_base::types::{DataIncarnation, Generation, Lsn, Timeline, WalPosition};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::{ActiveNodeReport, DataReport, FinalWalPosition};
 use hasup_ha::record::{AssignmentReason, DataMember, Durability, SyncStandbySet};
+use hasup_ha::site::{Site, SitePhase};
 
 use super::*;
 use crate::status::publish::tests::standby_status;
@@ -41,6 +43,7 @@ impl ClusterFixture {
             commit_sets: vec![SyncStandbySet { members: standbys.into(), k: 1 }],
             opened: true,
             since_opened: Vec::new(),
+            site: None,
         };
         let mut status = Status::starting("n2");
         status.nodes = (1..=3).map(standby_status).collect();
@@ -141,6 +144,19 @@ impl ClusterFixture {
     fn hold_back(&mut self) -> &mut Self {
         self.node(3).held_back_on = Some(15);
         self.report(3).data = None;
+        self
+    }
+
+    /// Pairs the cluster with the site `west`, which has `other_role`, and makes n1 the receiver in `phase`.
+    fn receive(&mut self, phase: SitePhase, role: SiteRole, other_role: Option<SiteRole>) -> &mut Self {
+        let assignment = self.assignment.as_mut().unwrap();
+        assignment.site = Some(Box::new(Site { phase, receives: true, ..Site::first(POSITION.timeline) }));
+        assignment.commit_sets = vec![SyncStandbySet::none()];
+
+        let mut site = example_site(role);
+        site.other.role = other_role;
+        (self.status.site, self.status.active) = (Some(site), None);
+        self.node(1).state = Some(NodeState::Standby);
         self
     }
 
@@ -380,4 +396,45 @@ fn standbys_that_only_failed_to_follow_the_lost_primary_are_not_down() {
 #[test]
 fn a_reason_of_a_later_release_is_readable() {
     assert_eq!(serde_json::from_str::<WritesBlockedReason>("\"something_new\"").unwrap(), WritesBlockedReason::Unknown);
+}
+
+#[test]
+fn site_without_a_primary_is_diagnosed_by_its_phase_and_the_time_in_it() {
+    use WritesBlockedReason::{NoWritingSite, SiteConflict, SiteSwitchover, SiteSwitchoverStuck, SiteUnconfirmed};
+    let resigned = SitePhase::Resigned { position: POSITION };
+
+    // The last column has the reasons at once, after 10 s and after a minute.
+    let rows = [
+        (SitePhase::Following, SiteRole::Following, Some(SiteRole::Writing), [None; 3]),
+        (SitePhase::Following, SiteRole::Following, None, [None; 3]),
+        (
+            SitePhase::Following,
+            SiteRole::Following,
+            Some(SiteRole::Following),
+            [None, Some(NoWritingSite), Some(NoWritingSite)],
+        ),
+        (resigned, SiteRole::HandingOver, None, [SiteSwitchover, SiteSwitchover, SiteSwitchoverStuck].map(Some)),
+        (SitePhase::Asking, SiteRole::Asking, None, [Some(SiteUnconfirmed); 3]),
+        (SitePhase::Conflict, SiteRole::Conflict, Some(SiteRole::Conflict), [Some(SiteConflict); 3]),
+    ];
+    for (phase, role, other_role, expected) in rows {
+        let mut cluster = ClusterFixture::healthy();
+        cluster.receive(phase, role, other_role);
+
+        let mut detector = WritesBlockedDetector::default();
+        let found = [0, 10_000, 60_000].map(|ms| cluster.detect(&mut detector, BootTime::from_millis(ms)));
+        assert_eq!(found.map(|found| found.map(|it| it.reason)), expected, "{phase:?}, {other_role:?}");
+    }
+}
+
+#[test]
+fn following_site_reports_a_lost_receiver_or_quorum_without_claiming_that_writes_are_blocked() {
+    for (lost, reason) in [(&[1][..], WritesBlockedReason::Failover), (&[1, 3], WritesBlockedReason::NoQuorum)] {
+        let mut cluster = ClusterFixture::healthy();
+        cluster.receive(SitePhase::Following, SiteRole::Following, Some(SiteRole::Writing)).lose(lost);
+
+        let found = cluster.detect(&mut WritesBlockedDetector::default(), BootTime(0)).unwrap();
+        assert_eq!(found.reason, reason);
+        assert!(found.summary.starts_with("Following is disrupted"), "{found}");
+    }
 }

@@ -44,6 +44,11 @@ impl ProblemCode {
         Self::ALL.iter().copied().find(|code| code.as_str() == name)
     }
 
+    /// Returns whether this code is about a pair of sites.
+    pub fn concerns_sites(self) -> bool {
+        self.as_str().starts_with("site_") || self == Self::NoWritingSite
+    }
+
     /// Returns whether the manual has a procedure for this code.
     pub fn has_procedure(self) -> bool {
         self != Self::Unknown
@@ -93,6 +98,22 @@ problem_codes! {
     SecretRotationLost = "secret_rotation_lost", "run `hasup secret rotate`, unless a node repeats it";
     /// A receiver gets no notifications.
     ReceiverFailing = "receiver_failing", "correct the receiver, then run `hasup notify test`";
+    /// The other site does not respond.
+    SiteUnreachable = "site_unreachable", "check the other site and the network to it";
+    /// The following site is more than a minute behind.
+    SiteLagging = "site_lagging", "run `hasup status` at the following site";
+    /// The following site could not take over without loss.
+    SiteNotReady = "site_not_ready", "run `hasup status` at the following site";
+    /// This site was promoted by force, and the other may still accept writes.
+    SiteUnfenced = "site_unfenced", "stop the other site, or let the sites reach each other";
+    /// This site does not write until the other confirms that it has not taken over.
+    SiteUnconfirmed = "site_unconfirmed", "if the other site was not promoted, run `hasup site resume`";
+    /// Both sites were promoted by force, and have stopped.
+    SiteConflict = "site_conflict", "run `hasup site promote --accept-loss` at the site to keep";
+    /// A site switchover does not finish, and no site is known to write.
+    SiteSwitchoverStuck = "site_switchover_stuck", "let the sites reach each other, and run `hasup site` at both";
+    /// Each site follows the other.
+    NoWritingSite = "no_writing_site", "run `hasup site promote --accept-loss` at the site with the newest data";
     /// A node's heartbeats do not arrive.
     NodeUnreachable = "node_unreachable", "check the node and the network; replace a lost node";
     /// A lost node's place is kept for a new machine.

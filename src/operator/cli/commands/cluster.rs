@@ -223,6 +223,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Demo(_)
         | Command::Backup(_)
         | Command::Notify(_)
+        | Command::Site { .. }
         | Command::Chaos(_)
         | Command::Kv { .. }
         | Command::Manual { .. }
@@ -457,17 +458,27 @@ pub(crate) fn format_cluster_started_output(
         "join_token": token.join_token.expose(),
         "ca_fingerprint": authority.to_string(),
     });
+    let state = if dsn.is_some() { "accepts writes" } else { "is active" };
+    (value, format!("{name} {state}. {}", format_next_steps(peer, dsn, token, authority)))
+}
+
+/// Returns the end of the output of `hasup start`: how clients connect, and how further nodes join.
+pub(crate) fn format_next_steps(
+    peer: &str,
+    dsn: Option<&hasup_api::postgres::Dsn>,
+    token: &hasup_api::credentials::NewJoinToken,
+    authority: Fingerprint,
+) -> String {
     let first = match dsn {
-        Some(dsn) => format!("{name} accepts writes. Clients connect with\n{}the", dsn_text(dsn)),
-        None => format!("{name} is active. `hasup manual no-postgres` shows how to declare services.\nThe"),
+        Some(dsn) => format!("Clients connect with\n{}the", dsn_text(dsn)),
+        None => "`hasup manual no-postgres` shows how to declare services.\nThe".to_owned(),
     };
-    let text = format!(
+    format!(
         "{first} SHA-256 fingerprint of the CA certificate, to check copies \
          of it, is\n{authority}\n\nTo add a node, run `hasup join {peer}` on it. This token is valid until {}:\n{}\n",
         responses::format_unix_time(token.expires_at),
         token.join_token.expose()
-    );
-    (value, text)
+    )
 }
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ pub(crate) async fn run(cli: &Cli, flags: &DsnFlags, out: OutputWriter) -> Resul
     let network_pool = dsn.network_pool_uri.clone().filter(|_| pool && !local);
     let is_local = local || pool && network_pool.is_none();
     let status = client.status().await?;
-    let knows_active_node = has_quorum(&status) && status.active.is_some();
+    let knows_active_node = has_quorum(&status) && status.assigned().is_some();
     let wants_address = !no_address && !is_local && (!pool || driver.is_some_and(Driver::is_single_host));
     let declared = status.addresses.iter().find(|address| address.role == "active" && !address.fixed);
     let omission = declared.filter(|_| wants_address && dsn.address.is_none() && !knows_active_node).map(|address| {

@@ -77,6 +77,10 @@ pub(crate) async fn confirm(cli: &Cli, out: OutputWriter) -> Result<(), CliError
         Command::Start { restore, .. } if restore.from.is_some() && status.cluster.restored.is_none() => {
             return Err(difference("was not restored from a backup", START_OVER));
         }
+        // The site may have become the writer since, so its role proves nothing.
+        Command::Start { follow, .. } if !follow.members.is_empty() && status.site.is_none() => {
+            return Err(difference("is not paired with another site", START_OVER));
+        }
         _ => {}
     }
     require_same_options(&client, &wanted_options).await?;
@@ -156,7 +160,8 @@ async fn wait_until_ready(client: &ApiClient, mut status: Status, out: OutputWri
     // With `--json`, a program reads the error from standard error.
     let mut owes_notice = !out.is_json();
     loop {
-        let has_role = if status.state == NodeState::Active { status.active_ready } else { status.active.is_some() };
+        let has_role =
+            if status.state == NodeState::Active { status.active_ready } else { status.assigned().is_some() };
         let is_ready = has_role && has_joined(&status, since.elapsed() > UNREACHABLE_GRACE_PERIOD);
         // Right after starting, a node does not know of its own admission yet.
         if is_ready || status.not_a_member.is_some() && since.elapsed() > UNREACHABLE_GRACE_PERIOD {
@@ -192,6 +197,7 @@ fn describe_delay(status: &Status, has_role: bool) -> String {
         _ if !has_role => "no node is active and accepts writes",
         _ if status.postgres.rejects_clients => "its PostgreSQL rejects clients",
         NodeState::Standby if status.cluster.no_database => "it does not vote yet",
+        NodeState::Standby if !status.postgres.is_streaming && status.receiver().is_some() => "it does not stream",
         NodeState::Standby if !status.postgres.is_streaming => "it does not stream from the primary",
         NodeState::Standby if status.postgres.warnings.is_none() => "its collations were not compared yet",
         NodeState::Standby | NodeState::Active | NodeState::Witness => "it does not vote yet",

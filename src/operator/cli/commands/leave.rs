@@ -73,7 +73,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     }
     let others = local::client_for_targets(&cli.reach, &config.data_dir, targets)?;
     let mut handover = String::new();
-    if status.active.as_ref() == Some(&name) {
+    if status.assigned() == Some(&name) {
         let response = others
             .request(&NodeRequest::Switchover { to: None, force: false })
             .await
@@ -141,7 +141,7 @@ fn require_known_to_members(status: &Status) -> Result<(), CliError> {
 /// members would refuse the removal too, but only after the switchover.
 fn refuse_last_copy(status: &Status) -> Result<(), CliError> {
     let name = &status.me;
-    if status.active.as_ref() != Some(name) {
+    if status.assigned() != Some(name) {
         return Ok(());
     }
 
@@ -189,7 +189,7 @@ fn refuse_last_node_of_second_zone(status: &Status) -> Result<(), CliError> {
     let others = status.nodes.iter().filter(|node| node.name != *name && node.capabilities().holds_data);
     let zones: Vec<&String> = others.filter_map(|node| node.zone.as_ref()).collect();
     let is_in_one_zone = zones.iter().all(|zone| *zone == zones[0]);
-    if status.cluster.durability != Durability::TwoZones || status.active.as_ref() != Some(name) || !is_in_one_zone {
+    if status.cluster.durability != Durability::TwoZones || status.assigned() != Some(name) || !is_in_one_zone {
         return Ok(());
     }
 

@@ -53,6 +53,7 @@ pages! {
         "production": "What should I check before going live?",
         "planning": "Where do I put the nodes? How far apart may they be?",
         "zones": "How do I survive the loss of a rack or a room?",
+        "sites": "How do I survive the loss of a whole site?",
         "limits": "What can hasup not do? What is tested? How mature is it?",
         "security": "Who can connect? Which secrets are there? What runs as root?",
         "coming-from": "What replaces the commands that I know?",

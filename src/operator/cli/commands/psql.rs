@@ -77,18 +77,23 @@ async fn role_uri(cli: &Cli, flags: &PsqlFlags) -> Result<String, CliError> {
         read_only: flags.read_only,
         verify_full: false,
     };
-    let dsn = dsn::request_dsn(&local::client(cli)?, choice).await?;
+    let client = local::client(cli)?;
+    let dsn = dsn::request_dsn(&client, choice).await?;
     if dsn.user.is_empty() {
         return Err(CliError::Usage("this cluster has its own roles. Name one with --user".to_owned()));
     }
     if let Some(warning) = &dsn.warning {
         print_escaped_to_stderr(&format!("warning: {warning}"))?;
     }
+    // The local port for writes leads to no other site.
+    if !flags.read_only && client.status().await?.following_site().is_some() {
+        return Ok(dsn.uri);
+    }
     // The string for a list of nodes has a timeout that would end a bulk load.
     Ok(dsn.local_uri.unwrap_or(dsn.uri))
 }
 
-/// Refuses the superuser unless this is the active node, or a delayed replica, which no port leads to.
+/// Refuses the superuser unless this is the active node, the receiver, or a delayed replica, which no port leads to.
 async fn require_local_server(cli: &Cli, flags: &PsqlFlags) -> Result<(), CliError> {
     if flags.read_only {
         return Err(CliError::Usage(
@@ -99,10 +104,11 @@ async fn require_local_server(cli: &Cli, flags: &PsqlFlags) -> Result<(), CliErr
     if status.nodes.iter().any(|node| node.name == status.me && node.delay.is_some()) {
         return Ok(());
     }
-    match &status.active {
-        Some(active) if *active == status.me => Ok(()),
-        Some(active) => Err(CliError::Refused(format!(
-            "the superuser cannot connect over the network. Run this on the active node, {active}"
+    match status.assigned() {
+        Some(node) if node == status.me => Ok(()),
+        Some(node) => Err(CliError::Refused(format!(
+            "the superuser cannot connect over the network. Run this on the {}, {node}",
+            status.role_name()
         ))),
         None => Err(CliError::Refused("no node is active. See `hasup status`".to_owned())),
     }

@@ -18,7 +18,7 @@ use hasup_net::peer::join::JoinTokenText;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{cluster, declared, start_from};
+use super::{cluster, declared, site, start_from};
 use crate::CliError;
 use crate::output::progress::ProgressLine;
 use crate::output::responses::{OutputWriter, print_escaped_to_stderr};
@@ -44,6 +44,7 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
     let client =
         ApiClient::new(vec![ApiTarget::Admin(config.admin_socket())], None, None).context("prepare to ask the node")?;
     let is_start = matches!(begin, InitRequest::Start { .. });
+    let is_follower = matches!(begin, InitRequest::Start { follow: Some(_), .. });
     let began = Instant::now();
     let (mut told, mut progress) = (Vec::new(), ProgressLine::default());
     let (mut removed_since, mut silent_since) = (None, None);
@@ -64,7 +65,8 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
             let since = *silent_since.get_or_insert_with(Instant::now);
             silent_since = is_one_silent.then_some(since);
             let is_one_gone = is_one_silent && since.elapsed() > UNREACHABLE_GRACE_PERIOD;
-            if if is_start { status.active_ready } else { has_joined(&status, is_one_gone) } {
+            let has_started = status.active_ready || is_follower && is_receiving(&status);
+            if if is_start { has_started } else { has_joined(&status, is_one_gone) } {
                 break status;
             }
             if status.waiting_on != told {
@@ -83,8 +85,8 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
             }
             progress.update(status.progress.as_ref())?;
         }
-        // A join copies the whole database, so it has no timeout.
-        if is_start && began.elapsed() > START_TIMEOUT {
+        // A join and a second site copy the whole database, so they have no timeout.
+        if is_start && !is_follower && began.elapsed() > START_TIMEOUT {
             let what = if config.has_database { "PostgreSQL does not accept writes" } else { "The node is not active" };
             let text = format!("{what} yet. The node keeps trying. Look at `hasup status` and the log");
             return Err(ApiError::new(ErrorCode::Unknown, text).into());
@@ -150,12 +152,22 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
     let authority = token.join_token.expose().parse::<JoinTokenText>().context("read the join token")?.fingerprint();
     token.join_token = declared::append_root_part_to_join_token(folder, &token.join_token, true)?;
     let (mut value, mut text) = cluster::format_cluster_started_output(name, &peer, dsn.as_ref(), &token, authority);
+    if let Some(pair) = status.following_site() {
+        text = site::describe_pairing(name, pair) + &cluster::format_next_steps(&peer, dsn.as_ref(), &token, authority);
+        value["site"] = json!(pair);
+    }
     if let Some(restored) = &status.cluster.restored {
         let password_file = dsn.as_ref().and_then(|dsn| dsn.password_file.as_deref()).map(Path::new);
         text = format!("{}\n{text}", start_from::describe_restore(&restored.origin, password_file));
         value["restored"] = json!(restored);
     }
     out.print_outcome(true, &value, &text)
+}
+
+/// Returns whether the reporting node is the receiver of a following site, streams from the other site, and admits readers.
+fn is_receiving(status: &Status) -> bool {
+    let is_receiver = status.following_site().is_some() && status.receiver() == Some(&status.me);
+    is_receiver && status.state == NodeState::Standby && status.postgres.is_streaming && status.postgres.is_accepting
 }
 
 /// Returns whether `node` is still joining and is not the node that reported `status`.
@@ -169,6 +181,7 @@ pub(super) fn has_joined(status: &Status, one_is_gone: bool) -> bool {
     let Some(me) = status.node(&status.me) else { return false };
     let serves = match status.state {
         NodeState::Witness | NodeState::Active => true,
+        NodeState::Standby if is_receiving(status) => true,
         // Wait for the comparison of collations with the active node, whose warnings are part of the output.
         NodeState::Standby => {
             status.cluster.no_database || status.postgres.is_streaming && status.postgres.warnings.is_some()

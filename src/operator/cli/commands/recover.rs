@@ -15,6 +15,7 @@ use hasup_http::client::{ApiClient, ApiTarget};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::site;
 use crate::CliError;
 use crate::args::{Cli, NodeFlags};
 use crate::host::local::LocalSettings;
@@ -70,9 +71,13 @@ pub(crate) async fn run(cli: &Cli, off: &[String], force: bool, out: OutputWrite
         if let Some(stopped) = recovered.as_ref().and_then(|status| status.not_a_member.clone()) {
             return Err(CliError::Refused(stopped));
         }
-        if recovered.is_some_and(|status| status.active_ready) {
-            let text =
-                recovered_message(&info, began.elapsed(), ServerDirectory::holds_cluster_of_agent(&config.data_dir));
+        let without_writes = recovered.as_ref().and_then(site::describe_recovery_without_writes);
+        if without_writes.is_some() || recovered.is_some_and(|status| status.active_ready) {
+            let is_agent = ServerDirectory::holds_cluster_of_agent(&config.data_dir);
+            let text = match without_writes {
+                Some(state) => format!("{}\n{state}\n", info.may_be_lost),
+                None => recovered_message(&info, began.elapsed(), is_agent),
+            };
             let result = json!({
                 "node": info.node,
                 "left_behind": excluded_nodes(&info),

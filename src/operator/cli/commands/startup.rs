@@ -114,7 +114,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
         {
             Ok(None)
         }
-        Command::Start { node, begin, adopt, stop_running, empty_unlogged, restore } => {
+        Command::Start { node, begin, adopt, stop_running, empty_unlogged, follow, restore } => {
             let options =
                 options::parse_option_changes(&begin.options).map_err(|error| CliError::Usage(error.to_string()))?;
             if options.get("durability").is_some_and(|value| value == options::durability_name(Durability::TwoZones)) {
@@ -128,7 +128,11 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             let folder = adopt.as_ref().map(|folder| folder.trim_end_matches('/').to_owned());
             node.postgres_data_dir = folder.or(node.postgres_data_dir);
             let source = RestoreSource::open(cli, restore, &mut node, adopt.is_some())?;
-            let ask = || Ok(InitRequest::Start { options, adopt: adopt.is_some(), restore: restore.from.is_some() });
+            let targets = follow.prepare()?;
+            let ask = || {
+                let follow = targets.map(|targets| follow.read_token(targets)).transpose()?;
+                Ok(InitRequest::Start { options, adopt: adopt.is_some(), restore: restore.from.is_some(), follow })
+            };
             let allowed = AdoptionConsent { stop_running: *stop_running, empty_unlogged: *empty_unlogged };
             prepare_start_or_join(cli, &node, begin, allowed, source, ask).map(Some)
         }
@@ -254,6 +258,16 @@ fn prepare_start_or_join(
             if was_join { "join" } else { "start" }
         );
         return Err(CliError::Refused(text));
+    }
+    let is_follower = matches!(&cli.command, Command::Start { follow, .. } if !follow.members.is_empty());
+    let was_follower = matches!(begin_before, InitRequest::Start { follow: Some(_), .. });
+    if hasup_data_dir::is_member(&config.data_dir) && is_follower != was_follower {
+        return Err(CliError::Refused(format!(
+            "{} holds a node whose `hasup start` {} --follow did not finish. Nothing was changed. Run that command \
+             again, or delete the node first with `hasup destroy --yes`",
+            config.data_dir.display(),
+            if was_follower { "with" } else { "without" }
+        )));
     }
     let is_restore = matches!(&cli.command, Command::Start { restore, .. } if restore.from.is_some());
     if has_flags.is_some() {
@@ -382,6 +396,15 @@ fn settings_for_kind_of_cluster(
     local: LocalSettings,
     begin: &InitRequest,
 ) -> Result<LocalSettings, CliError> {
+    if let InitRequest::Start { follow: Some(site), .. } = begin {
+        let token =
+            site.token.expose().parse::<hasup_net::peer::join::JoinTokenText>().context("read the join token")?;
+        if !token.has_database() || !local.config.has_database {
+            return Err(CliError::Usage(
+                "only the database follows, so both sites need PostgreSQL. Nothing was started".to_owned(),
+            ));
+        }
+    }
     let has_database = match begin {
         InitRequest::Join { token, .. } => token
             .expose()
@@ -705,6 +728,23 @@ mod tests {
         assert_eq!(code("run"), Ok(InitRequest::Run));
         assert_eq!(code("start --foreground"), Err(3), "it has begun");
         assert_eq!(code(&join), Err(3), "it has begun");
+    }
+
+    #[test]
+    fn request_to_follow_is_persisted_and_not_mixed_with_another_start() {
+        let folder = tempfile::tempdir().unwrap();
+        let code = |words: &str| prepare(folder.path(), words).map_err(|error| error.exit_code());
+        let start = "start --foreground --node-name n1 --host-ip ::1";
+        assert_eq!(code(&format!("{start} --token {TOKEN}")), Err(2), "--follow is missing");
+        assert_eq!(code(&format!("{start} --follow db1:x --token {TOKEN}")), Err(2));
+
+        let began = code(&format!("{start} --follow db1,db2:7500 --token {TOKEN}")).unwrap();
+        let InitRequest::Start { follow: Some(site), .. } = &began else { panic!("{began:?}") };
+        assert_eq!(site.targets, ["db1:7400", "db2:7500"]);
+        assert_eq!(code("run"), Ok(began));
+
+        fs::write(folder.path().join("n1/identity.json"), "{}").unwrap();
+        assert_eq!(code(start), Err(3));
     }
 
     #[test]

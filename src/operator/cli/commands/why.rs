@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use hasup_api::history::{ClusterLogs, NodeLogLine};
+use hasup_api::history::{ClusterLogs, NodeLogLine, assigns_receiver};
 use hasup_api::request::NodeRequest;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::why::{Observation, RoleExplanation};
@@ -64,8 +64,9 @@ pub(crate) fn format_role_explanation(why: &RoleExplanation) -> String {
         (Some(active), Some(since)) => {
             let before = why.before.as_ref().filter(|before| *before != active);
             let before = before.map(|before| format!(", after {before}")).unwrap_or_default();
+            let role = if assigns_receiver(&why.step) { "the receiver" } else { "active" };
             format!(
-                "{active} became active at {}{before}, under generation {}\n",
+                "{active} became {role} at {}{before}, under generation {}\n",
                 format_timestamp_ms(since),
                 why.generation
             )

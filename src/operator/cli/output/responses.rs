@@ -233,7 +233,7 @@ fn node_table(status: &Status) -> String {
         vec![
             node.name.clone(),
             node.address.clone(),
-            node.describe_state() + &source,
+            status.describe_state_of(node) + &source,
             raft,
             priority,
             lag,
@@ -325,7 +325,11 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
             }
             Some(_) | None => format!("{name} is active"),
         },
-        None => "no node is active".to_owned(),
+        None => match status.receiver().and_then(|name| status.node(name)) {
+            Some(node) if node.can_receive() => format!("{} is the receiver", node.name),
+            Some(node) => format!("{} was made the receiver and {}", node.name, node.describe_inactive_state()),
+            None => "no node is active".to_owned(),
+        },
     };
     let id = if cluster.id.is_empty() { "-" } else { &cluster.id };
     let name =
@@ -342,8 +346,12 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     if !cluster.failure_cost.is_empty() && status.writes_blocked.is_none() {
         text += &format!("{}\n", cluster.failure_cost);
     }
-    // Without a quorum, the replicated records about backups and pools may be outdated.
-    text.extend(status.backup.as_ref().filter(|_| cluster.majority).map(crate::commands::backup::format_summary));
+    // Without a quorum, the replicated records about sites, backups and pools may be outdated.
+    text.extend(status.site.as_ref().filter(|_| cluster.majority).map(|site| format!("Site: {}\n", site.summary())));
+    text.extend(status.backup.as_ref().filter(|_| cluster.majority).map(|backup| match status.receiver() {
+        Some(_) if backup.enabled => "Backups: suspended until this site writes\n".to_owned(),
+        _ => crate::commands::backup::format_summary(backup),
+    }));
     text.extend(status.pool.as_ref().filter(|_| cluster.majority).map(|pool| pool.summary() + "\n"));
     if let Some(planned) = &cluster.planned_switchover {
         text += &format!("Planned: {planned}; `hasup switchover --cancel` cancels it\n");

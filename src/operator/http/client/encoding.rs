@@ -9,6 +9,7 @@ use hasup_api::postgres::DsnChoice;
 use hasup_api::request::{ApiRequest, NodeRequest};
 use hasup_api::response::ApiResponse;
 use hasup_api::roles::RolesRequest;
+use hasup_api::site::SiteRequest;
 use hasup_api::updates::UpdatesRequest;
 use hasup_base::config::Secret;
 use hasup_base::types::percent;
@@ -257,6 +258,12 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
             BackupRequest::EndHold => call(Method::DELETE, "/v1/restore/hold", None),
             BackupRequest::Flush => call(Method::POST, "/v1/backup/flush", None),
         },
+        NodeRequest::Site(request) => match request {
+            SiteRequest::Switchover => call(Method::POST, "/v1/site/switchover", None),
+            SiteRequest::Promote => call(Method::POST, "/v1/site/promote", Some(json!({"accept_loss": true}))),
+            SiteRequest::Resume => call(Method::POST, "/v1/site/resume", None),
+            SiteRequest::Unpair => call(Method::DELETE, "/v1/site", None),
+        },
         NodeRequest::Shutdown { handover } => call(Method::POST, "/v1/shutdown", Some(json!({"handover": handover}))),
     }
 }
@@ -333,6 +340,7 @@ pub(crate) fn decode_response(request: &ApiRequest, body: &[u8]) -> serde_json::
         | NodeRequest::Recover { .. }
         | NodeRequest::ConsulRetire
         | NodeRequest::RecoverAcknowledge
+        | NodeRequest::Site(_)
         | NodeRequest::Shutdown { .. } => ApiResponse::Done(serde_json::from_slice(body)?),
         NodeRequest::TerminatedList { .. } => ApiResponse::Terminated(serde_json::from_slice(body)?),
         NodeRequest::OptionsSet { reports_change: true, .. } => {

@@ -19,6 +19,7 @@ use hasup_api::request::{ApiRequest, NodeRequest};
 use hasup_api::response::ApiResponse;
 use hasup_api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody};
 use hasup_api::roles::{ApplyBody, RolePasswordBody, RoleRotationBody, RolesRequest};
+use hasup_api::site::SiteRequest;
 use hasup_api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesEnabledBody, UpdatesRequest};
 use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use hasup_base::config::Secret;
@@ -43,6 +44,10 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Pause { lasts: None },
         NodeRequest::Pause { lasts: Some(Duration::from_secs(3600)) },
         NodeRequest::Resume,
+        NodeRequest::Site(SiteRequest::Switchover),
+        NodeRequest::Site(SiteRequest::Promote),
+        NodeRequest::Site(SiteRequest::Resume),
+        NodeRequest::Site(SiteRequest::Unpair),
         NodeRequest::Promote { node: text("n2"), force: true },
         NodeRequest::NodesSet {
             name: text("n2"),

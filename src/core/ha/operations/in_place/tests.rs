@@ -45,6 +45,7 @@ fn former_assignment() -> AppliedAssignment {
         commit_sets: vec![SyncStandbySet { members: members.into(), k: 1 }],
         opened: true,
         since_opened: Vec::new(),
+        site: None,
     };
     AppliedAssignment { assignment, index: 10, applied_at: NOW }
 }
@@ -89,6 +90,7 @@ pub(in crate::operations) fn node_view(node: u64, is_restored: bool) -> NodeView
         address_claim: Default::default(),
         nofailover_nodes: Default::default(),
         replica_source: None,
+        other_site: None,
         updating_node: None,
         conditions: Default::default(),
         minority: Default::default(),
@@ -146,6 +148,7 @@ pub(in crate::operations) fn leader_view(restored: [bool; 3], waited: Duration) 
         not_streaming_since: BTreeMap::new(),
         has_database: true,
         allows_even_voters: false,
+        was_unattended: false,
     }
 }
 

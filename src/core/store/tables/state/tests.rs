@@ -63,6 +63,7 @@ pub(crate) fn test_assignment(generation: u64, node: u64) -> Assignment {
         }],
         opened: false,
         since_opened: vec![],
+        site: None,
     }
 }
 

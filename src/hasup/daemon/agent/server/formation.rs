@@ -47,7 +47,7 @@ pub(super) async fn decide_start(
         None => run_rounds(directory, lan, cluster, config, node, &mut saved).await?,
     };
     let options = [("consul_server_addresses".to_owned(), "any".to_owned())].into();
-    let begin = begin.unwrap_or(InitRequest::Start { options, adopt: false, restore: false });
+    let begin = begin.unwrap_or(InitRequest::Start { options, adopt: false, restore: false, follow: None });
     directory.save_formation(&SavedFormation {
         consul_modified_ms: directory.consul_modified_ms()?,
         has_own_agent: true,
