@@ -73,9 +73,12 @@ OPTIMIZED_PARTS = set(PARTS) - {*TIERS, "models", "simulator", "package", "arm64
 
 FEW_SEEDS = {"HASUP_SIM_SEEDS": "400", "HASUP_SIM_OUTSIDER_SEEDS": "100", "HASUP_SIM_RAFT_SEEDS": "20"}
 MANY_SEEDS = {"HASUP_SIM_SEEDS": "25000", "HASUP_SIM_OUTSIDER_SEEDS": "5000", "HASUP_SIM_RAFT_SEEDS": "1000"}
-MANY_SEEDS |= {"HASUP_SIM_FILE_SEEDS": "60"}
+MANY_SEEDS |= {"HASUP_SIM_FILE_SEEDS": "60", "HASUP_SIM_SITE_SEEDS": "20000"}
 # The tests of the simulator that take their number of seeds from those variables.
-SEEDED = r"sim::(every_invariant|formation::|no_database::|non_members::clones|real_raft::real_raft|schedules::every)"
+SEEDED = (
+    r"sim::(every_invariant|formation::|no_database::|non_members::clones|real_raft::real_raft|schedules::every"
+    r"|sites::two_sites)"
+)
 # The tests that run again over IPv6. Together they reach the places where a node parses, prints or binds an address.
 DUAL_STACK = (
     r"process::(cluster::(single_node|cluster_grows)|access_rules::node_without|login::printed_dsn|adopt::adoption_preserves"

@@ -7,6 +7,7 @@ use hasup_ha::view::NodeView;
 
 use crate::faults::Fault;
 use crate::operation_state::OperationKind;
+use crate::pair::{SiteAction, SiteMessage, SiteSelector};
 use crate::postgres::ReplicationStream;
 use crate::raft::Proposal;
 use crate::rng::Time;
@@ -87,6 +88,12 @@ pub enum Event {
     Order { node: usize, kind: OperationKind, target: usize, tries: u32 },
     /// A node's daemon, if it runs, takes its next step in each operation.
     OperationTimer { node: usize },
+    /// A daemon sends its periodic report to the other site.
+    SiteTimer { node: usize, epoch: u64 },
+    /// A message from the other site arrives.
+    SiteMessage { to: usize, message: Box<SiteMessage> },
+    /// A fault or an operator's command starts at one of two sites.
+    SiteAction { site: SiteSelector, action: Box<SiteAction> },
     /// A fault starts.
     Fault { fault: Fault },
     /// A fault ends.
@@ -124,7 +131,7 @@ impl Event {
     /// Returns the node that must be running for this event to happen. The event is deferred while that node is frozen.
     pub fn node(&self, streams: &[ReplicationStream]) -> Option<usize> {
         match self {
-            Self::Datagram { to, .. } => Some(*to),
+            Self::Datagram { to, .. } | Self::SiteMessage { to, .. } => Some(*to),
             Self::HeartbeatTimer { node, .. }
             | Self::Observe { node, .. }
             | Self::Decide { node, .. }
@@ -150,6 +157,7 @@ impl Event {
             | Self::SupersessionPersisted { node, .. }
             | Self::Order { node, .. }
             | Self::OperationTimer { node }
+            | Self::SiteTimer { node, .. }
             | Self::Apply { node, .. }
             | Self::LeaderAssign { node, .. } => Some(*node),
             Self::Wal { stream, .. } | Self::ReceiverNotices { stream, .. } => Some(streams[*stream].standby),
@@ -159,6 +167,7 @@ impl Event {
             Self::Raft { .. }
             | Self::Commit { .. }
             | Self::LeaderRead { .. }
+            | Self::SiteAction { .. }
             | Self::Fault { .. }
             | Self::Heal { .. }
             | Self::Replay
@@ -218,6 +227,9 @@ impl Event {
             Self::RootRequests { .. } => 38,
             Self::Order { .. } => 39,
             Self::OperationTimer { .. } => 40,
+            Self::SiteTimer { .. } => 41,
+            Self::SiteMessage { .. } => 42,
+            Self::SiteAction { .. } => 43,
         }
     }
 }
@@ -228,6 +240,8 @@ pub struct ScheduledEvent {
     pub at: Time,
     /// The sequence number that breaks ties between equal times.
     pub number: u64,
+    /// The site at which the event was scheduled, and to which a fault or a repair therefore applies.
+    pub site: usize,
     pub event: Event,
 }
 

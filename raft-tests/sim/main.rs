@@ -9,11 +9,11 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | `rng`, `clock`, `disk`, `network`, `wal`, `postgres`, `root`, `operation_state`, `raft` | the models, one for each component |
-//! | `faults`, `event`, `attacker`, `node` | faults, events, a heartbeat forger, and a machine with its processes |
+//! | `faults`, `pair`, `event`, `attacker`, `node` | faults, the state of two sites, events, a heartbeat forger, and a machine with its processes |
 //! | `world` | the whole simulated cluster, and virtual time |
 //! | `invariants`, `handlers` | the invariant checks, and the event handlers |
 //! | `parallel`, `hosts`, `generate`, `run`, `schedule_file`, `translate`, `shrink` | generating, running, reading, printing and shrinking schedules |
-//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `operations`, `major_upgrades`, `placement`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
+//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `operations`, `major_upgrades`, `placement`, `regressions`, `sites`, `mutations` | tests, including those of the real Raft implementation |
 
 #![cfg(test)]
 
@@ -38,6 +38,7 @@ mod non_members;
 mod obstacles;
 mod operation_state;
 mod operations;
+mod pair;
 mod parallel;
 mod placement;
 mod postgres;
@@ -51,6 +52,7 @@ mod run;
 mod schedule_file;
 mod schedules;
 mod shrink;
+mod sites;
 mod translate;
 mod wal;
 mod world;
@@ -66,7 +68,7 @@ use crate::run::BatchReport;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink};
 
 /// The simulator's modules in dependency order: each may import only those before it.
-const ORDER: [&str; 38] = [
+const ORDER: [&str; 40] = [
     "rng",
     "clock",
     "disk",
@@ -77,6 +79,7 @@ const ORDER: [&str; 38] = [
     "operation_state",
     "raft",
     "faults",
+    "pair",
     "event",
     "attacker",
     "node",
@@ -104,6 +107,7 @@ const ORDER: [&str; 38] = [
     "placement",
     "regressions",
     "replicas",
+    "sites",
     "mutations",
 ];
 

@@ -14,6 +14,8 @@ pub struct Link {
     pub refused_since: Option<Time>,
     /// Whether a firewall drops the heartbeat datagrams.
     pub drops_datagrams: bool,
+    /// The delay of a long distance, which no repair ends.
+    pub latency: Time,
     /// Additional delay.
     pub extra: Time,
     /// The maximum random delay in addition to `extra`.
@@ -74,7 +76,7 @@ impl SimNetwork {
 
     /// Ends all network faults.
     pub fn repair(&mut self) {
-        *self = Self::new(self.links.len());
+        self.links_mut().for_each(|link| *link = Link { latency: link.latency, ..Link::default() });
     }
 
     /// Decides at random whether the next packet on the link is lost.
@@ -84,11 +86,11 @@ impl SimNetwork {
 
     /// Returns a random latency for one packet on the link.
     pub fn delay(&self, rng: &mut Rng, from: usize, to: usize) -> Time {
-        let Link { extra, jitter, .. } = self.links[from][to];
+        let Link { latency, extra, jitter, .. } = self.links[from][to];
         let base = rng.micros(100, 800);
         let spike = if rng.chance(10) { rng.millis(1, 60) } else { 0 };
         let jitter = if jitter > 0 { rng.between(0, jitter) } else { 0 };
-        base + spike + extra + jitter
+        base + spike + latency + extra + jitter
     }
 
     /// Returns a random latency for a TCP message, including the retransmission of a lost packet.

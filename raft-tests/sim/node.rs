@@ -23,6 +23,7 @@ use crate::clock::SimClock;
 use crate::disk::SimDisk;
 use crate::event::Event;
 use crate::operation_state::{DaemonOperations, NodeOperations};
+use crate::pair::DaemonSiteState;
 use crate::postgres::SimPostgres;
 use crate::rng::Time;
 use crate::root::{RootLink, SimRoot};
@@ -234,6 +235,7 @@ pub struct SimDaemon {
     pub operations: DaemonOperations,
     /// The restrictions of a switch to prepared data on the decision that is in progress.
     pub switch_rules: SwitchRules,
+    pub site: DaemonSiteState,
 }
 
 /// A copy of a simulated node's disk, from which a clone or a rollback can start.
@@ -432,6 +434,7 @@ impl SimDaemon {
             root_link: RootLink::default(),
             operations: DaemonOperations::default(),
             switch_rules: SwitchRules::default(),
+            site: DaemonSiteState::default(),
         }
     }
 }

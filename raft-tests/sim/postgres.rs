@@ -54,6 +54,10 @@ pub struct SimPostgres {
     pub has_standby_signal: bool,
     /// The node that the WAL receiver may follow.
     pub follows: Option<ReplicationSource>,
+    /// The machine that `follows` means if it names the other site.
+    pub remote_source: usize,
+    /// Whether a rebuild must first extract the diverged WAL, because the node has begun it as a receiver (L38).
+    pub needs_salvage: bool,
     /// Whether the server only fetches WAL from another standby, under a name that commits never wait for.
     pub is_fetching: bool,
     /// The revoked generation and the end of WAL at the start of each fetch.
@@ -113,6 +117,8 @@ impl SimPostgres {
             is_connecting: false,
             has_standby_signal: true,
             follows: None,
+            remote_source: 0,
+            needs_salvage: false,
             is_fetching: false,
             fetch_starts: Vec::new(),
             sync_names: SyncStandbyNames::BlockAll,
@@ -183,6 +189,10 @@ pub struct ReplicationStream {
     pub generation: Generation,
     /// Whether this is a WAL fetch: the sender is or was a standby, and commits never wait for the receiver's name.
     pub is_fetch: bool,
+    /// Whether the sender is a standby at a paired site, and this is no WAL fetch.
+    pub is_cascading: bool,
+    /// Whether the receiver is at the other site, so that no commit waits for it.
+    pub is_remote: bool,
     /// The sender's WAL history, except that the end of its last stretch may be outdated.
     pub history: Wal,
     /// The flush position that the standby has reported, if any.
@@ -204,6 +214,11 @@ pub struct ReplicationStream {
 }
 
 impl ReplicationStream {
+    /// Returns whether the sender passes on WAL that it receives, which may be that of a later primary.
+    pub fn forwards(&self) -> bool {
+        self.is_fetch || self.is_cascading
+    }
+
     /// Returns whether the standby is streaming and has caught up.
     pub fn has_caught_up(&self) -> bool {
         self.sender && self.flushed.is_some_and(|lsn| lsn >= self.target)

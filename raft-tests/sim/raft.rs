@@ -133,6 +133,8 @@ impl RaftModel {
 
 /// One simulated cluster epoch. `hasup recover` starts another (L26).
 pub struct SimEpoch {
+    /// The index of the epoch's site, which is 0 unless the run has two (L38).
+    pub site: usize,
     /// The epoch's number and random part.
     pub generation: ClusterEpoch,
     /// The epoch's Raft group, stored here while the world handles an event of another epoch.
@@ -180,6 +182,7 @@ pub fn initial_state(
         commit_sets: vec![set],
         opened: false,
         since_opened: Vec::new(),
+        site: None,
     };
     ClusterState {
         record: Some((assignment, 0)),

@@ -28,6 +28,13 @@ pub struct PrimaryInstance {
     pub acknowledged: u64,
 }
 
+impl PrimaryInstance {
+    /// Returns whether a client's commit was acknowledged. The first WAL record after a promotion is none.
+    pub fn has_commits(&self) -> bool {
+        self.acknowledged > self.start.end() + 1
+    }
+}
+
 /// The simulated WAL on one disk, as a list of the primary instances that wrote it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wal {
@@ -68,6 +75,12 @@ impl Wal {
     /// Returns whether this WAL is a prefix of `other`.
     pub fn is_prefix_of(&self, other: &Self) -> bool {
         self.end() <= other.end() && other.prefix(self.end()) == *self
+    }
+
+    /// Returns the LSN up to which this WAL equals `other`.
+    pub fn fork_from(&self, other: &Self) -> u64 {
+        let common = self.stretches.iter().zip(&other.stretches).take_while(|(own, theirs)| own.0 == theirs.0);
+        common.last().map_or(0, |(own, theirs)| own.1.min(theirs.1))
     }
 
     /// Returns the system identifier of the database, or `None` if there is none. It is the index of the instance that

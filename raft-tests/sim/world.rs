@@ -11,7 +11,8 @@ use hasup_base::types::{BootTime, ClusterEpoch, DataIncarnation, Lsn, NodeId, Ti
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::persistent_state::{DataState, PersistentState};
 use hasup_ha::quorum::majority_of_every;
-use hasup_ha::record::{DataMember, Durability, MemberKind, SyncStandbySet};
+use hasup_ha::record::{Assignment, DataMember, Durability, MemberKind, SyncStandbySet};
+use hasup_ha::site::Site;
 use hasup_ha::timing::ProtocolTiming;
 
 use crate::attacker::Attacker;
@@ -22,6 +23,7 @@ use crate::faults::{Fault, Schedule, TriggeredFault};
 use crate::network::SimNetwork;
 use crate::node::{DiskSnapshot, SimNode};
 use crate::operation_state::OperationRun;
+use crate::pair::{Pair, Tenure};
 use crate::postgres::ReplicationStream;
 use crate::raft::{ClusterState, MemberInfo, RaftModel, SimEpoch, initial_state};
 use crate::rng::{MS, Rng, Time};
@@ -95,8 +97,12 @@ pub struct World {
     pub epochs: Vec<SimEpoch>,
     /// The index of the epoch that the current event belongs to; see [`enter_epoch`](Self::enter_epoch).
     pub entered_epoch: usize,
-    /// The index of the epoch that operators address, which is the one that started last.
+    /// The index of the epoch that operators address, which is the one that started last at the entered site.
     pub operator_epoch: usize,
+    /// The site of the entered epoch.
+    pub entered_site: usize,
+    /// The state of two sites, once they are paired (L38).
+    pub pair: Option<Pair>,
     /// The time at which a node last began to contest an epoch notice, because the recovered node may be a clone.
     pub contested_at: Option<Time>,
     /// Recoveries on machines that are not members.
@@ -198,6 +204,7 @@ impl World {
             instances: vec![first],
             raft: RaftModel::new(state, voters, 0),
             epochs: vec![SimEpoch {
+                site: 0,
                 generation: ClusterEpoch(1),
                 group: None,
                 excluded: BTreeSet::new(),
@@ -209,6 +216,8 @@ impl World {
             operations: OperationRun::default(),
             entered_epoch: 0,
             operator_epoch: 0,
+            entered_site: 0,
+            pair: None,
             armed: schedule.armed.clone(),
             triggered_faults: Vec::new(),
             busy: None,
@@ -245,7 +254,60 @@ impl World {
             let group = self.epochs[life].group.take().expect("every epoch except the entered one stores its group");
             self.epochs[self.entered_epoch].group = Some(std::mem::replace(&mut self.raft, group));
             self.entered_epoch = life;
+
+            if let Some(pair) = self.pair.as_mut().filter(|_| self.epochs[life].site != self.entered_site) {
+                std::mem::swap(&mut self.operator_epoch, &mut pair.other_operator_epoch);
+                self.entered_site = self.epochs[life].site;
+            }
         }
+    }
+
+    /// Switches to the epoch that operators address at `site`.
+    pub fn enter_site(&mut self, site: usize) {
+        self.enter_epoch(self.operator_epoch_at(site));
+    }
+
+    fn operator_epoch_at(&self, site: usize) -> usize {
+        let of_other_site = self.pair.as_ref().filter(|_| site != self.entered_site);
+        of_other_site.map_or(self.operator_epoch, |pair| pair.other_operator_epoch)
+    }
+
+    /// Returns the epoch that operators address at `site`, and its latest assignment.
+    pub fn assignment_at(&self, site: usize) -> Option<(usize, &Assignment)> {
+        let life = self.operator_epoch_at(site);
+        Some((life, &self.epoch_log(life).last()?.record.as_ref()?.0))
+    }
+
+    /// Returns the latest committed state of `site` in its pair.
+    pub fn site_state(&self, site: usize) -> Option<&Site> {
+        self.assignment_at(site)?.1.site.as_deref()
+    }
+
+    pub fn site_of(&self, node: usize) -> usize {
+        self.epochs[self.nodes[node].cluster_epoch].site
+    }
+
+    /// Returns the nodes of `site` that no successor has replaced.
+    pub fn nodes_at(&self, site: usize) -> Vec<usize> {
+        let is_there = |node: &usize| self.site_of(*node) == site && self.nodes[*node].successor.is_none();
+        (0..self.nodes.len()).filter(is_there).collect()
+    }
+
+    /// Returns whether any site has more than one cluster epoch.
+    pub fn has_recovered(&self) -> bool {
+        self.epochs.last().is_some_and(|epoch| epoch.parent.is_some())
+    }
+
+    /// Returns the place of the primary `instance` in the history of both sites.
+    pub fn tenure_of(&self, instance: usize) -> Tenure {
+        let it = &self.instances[instance];
+        let tenure = self.pair.as_ref().and_then(|pair| pair.tenures.get(&(it.cluster_epoch, it.generation)));
+        tenure.copied().unwrap_or_default()
+    }
+
+    /// Returns whether no forced promotion of a site separates two primary instances.
+    pub fn are_on_one_branch(&self, one: usize, other: usize) -> bool {
+        self.tenure_of(one).branch == self.tenure_of(other).branch
     }
 
     /// Schedules `event` to happen after `delay`.
@@ -257,7 +319,8 @@ impl World {
             }
             _ => 0,
         };
-        self.queue.push(ScheduledEvent { at: self.now + delay + late, number: self.planned, event });
+        let site = self.entered_site;
+        self.queue.push(ScheduledEvent { at: self.now + delay + late, number: self.planned, site, event });
     }
 
     /// Pops the next event and advances virtual time to it. If none is due by `end`, advances to `end` and returns
@@ -266,7 +329,11 @@ impl World {
         let is_due = self.queue.peek().is_some_and(|next| next.at <= end);
         let next = is_due.then(|| self.queue.pop()).flatten();
         self.now = next.as_ref().map_or(end, |next| next.at);
-        next.map(|next| next.event)
+        let next = next?;
+        if next.site != self.entered_site {
+            self.enter_site(next.site);
+        }
+        Some(next.event)
     }
 
     /// Returns whether packets from node `from` currently reach node `to`.
@@ -473,8 +540,9 @@ impl World {
 
     /// Returns the standbys that stream from `node` and have caught up, with their flush positions.
     pub fn standbys_of(&self, node: usize) -> BTreeMap<DataMember, Lsn> {
-        let of_this =
-            |stream: &&ReplicationStream| stream.primary == node && !stream.is_fetch && stream.has_caught_up();
+        let of_this = |stream: &&ReplicationStream| {
+            stream.primary == node && !stream.is_fetch && !stream.is_remote && stream.has_caught_up()
+        };
         let streams = self.streams.iter().filter(of_this);
         streams.filter_map(|stream| Some((stream.member, Lsn(stream.flushed?)))).collect()
     }

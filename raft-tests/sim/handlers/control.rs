@@ -18,6 +18,7 @@ use super::network;
 use super::postgres;
 use super::raft;
 use super::service_role;
+use super::sites;
 use crate::event::Event;
 use crate::node::{PlanExecution, SimDaemon, incarnation_of};
 use crate::postgres::ServerState;
@@ -107,6 +108,7 @@ pub fn start_daemon(world: &mut World, node: usize) {
     let delay = world.rng.micros(100, 3_000);
     world.schedule_after(delay, Event::HeartbeatTimer { node, epoch });
     schedule_observation(world, node, delay + MS);
+    sites::start_timer(world, node);
 }
 
 /// Runs the control loop's observation of `node`, and schedules the decision on it.
@@ -160,6 +162,9 @@ pub fn decide_plan(world: &mut World, node: usize, view: NodeView) {
     daemon.serves_until = plan.serves_until;
     let round = daemon.core.set_lease_intent(local, plan.lease_intent.clone());
     plan.cancel_revocation_if_promised(view.heartbeats.promise_end, daemon.core.promise_end());
+    if world.pair.is_some() {
+        sites::publish(world, node, &view, &mut plan);
+    }
     let has_steps = !plan.steps.is_empty();
     if world.trace.is_some() {
         let waits: Vec<String> = plan.waiting_on.iter().map(ToString::to_string).collect();
@@ -214,15 +219,17 @@ fn node_view(world: &World, node: usize) -> NodeView {
     let pg = &host.pg;
     let is_witness = host.kind == MemberKind::Witness;
     let answers = matches!(pg.run, ServerState::Standby | ServerState::Promoting | ServerState::Primary);
+    let has_source_moved = sites::has_source_moved(world, node);
+    let has_standbys = pg.is_primary() || (answers && world.pair.is_some());
     let postgres = if is_witness || !world.has_database {
         PostgresView::default()
     } else {
         PostgresView {
             in_recovery: answers.then(|| pg.run != ServerState::Primary),
             follows: pg.follows,
-            has_source_moved: false,
+            has_source_moved,
             has_receiver: pg.receiver.is_some(),
-            is_streaming: pg.receiver.is_some_and(|stream| world.streams[stream].has_caught_up()),
+            is_streaming: !has_source_moved && pg.receiver.is_some_and(|stream| world.streams[stream].has_caught_up()),
             position: world.position_of(node),
             replayed: None,
             fetch_progress_at: daemon.fetch_moved_at.filter(|_| pg.is_fetching),
@@ -235,7 +242,7 @@ fn node_view(world: &World, node: usize) -> NodeView {
             timeline: world.timeline_of(node),
             promoted_at: pg.is_primary().then_some(Lsn(pg.promoted_at)),
             names: daemon.names.clone().filter(|_| answers),
-            standbys: if pg.is_primary() { world.standbys_of(node) } else { Default::default() },
+            standbys: if has_standbys { world.standbys_of(node) } else { Default::default() },
             current: pg.is_primary().then(|| Lsn(pg.wal.end())),
             has_written: daemon.has_written,
             stalled_for: std::time::Duration::from_nanos(match pg.is_primary() && world.disk_stalled_for(node) > 0 {
@@ -255,6 +262,7 @@ fn node_view(world: &World, node: usize) -> NodeView {
         me: host.id,
         kind: host.kind,
         replica_source: None,
+        other_site: daemon.site.other,
         timing: daemon.timing.clone(),
         mutations: world.rules,
         record: daemon.record.clone(),

@@ -125,6 +125,7 @@ pub fn start_epoch(world: &mut World, node: usize, generation: ClusterEpoch) {
     let mut clones = world.epochs[world.entered_epoch].clones.clone();
     clones.insert(host.id, node);
     world.epochs.push(SimEpoch {
+        site: world.entered_site,
         generation,
         group: Some(group),
         excluded: left,
@@ -140,6 +141,7 @@ pub fn start_epoch(world: &mut World, node: usize, generation: ClusterEpoch) {
     world.enter_epoch(life);
     world.add_trace(|| format!("node {} is recovered into epoch {generation:?}", node + 1));
     world.schedule_after(MS, Event::Raft { life });
+    super::sites::on_recovered(world);
 }
 
 /// Simulates `hasup rejoin` on the excluded `node`: its machine joins the recovered cluster as a new node without
@@ -214,9 +216,9 @@ pub fn reunite_epochs(world: &mut World) {
     let survivors: Vec<usize> =
         (0..world.nodes.len()).filter(|node| is_of(&world.nodes[*node]) && has_ended(&world.nodes[*node])).collect();
     let told: Vec<(usize, Result<(), String>)> = if survivors.is_empty() {
-        let is_out =
-            |host: &SimNode| host.cluster_epoch != present && host.successor.is_none() && host.daemon.is_some();
-        let out: Vec<usize> = (0..world.nodes.len()).filter(|node| is_out(&world.nodes[*node])).collect();
+        let is_out = |host: &SimNode| host.cluster_epoch != present && host.daemon.is_some();
+        let out: Vec<usize> =
+            world.nodes_at(world.entered_site).into_iter().filter(|node| is_out(&world.nodes[*node])).collect();
         if out.is_empty() {
             return;
         }

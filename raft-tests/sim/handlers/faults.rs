@@ -1,6 +1,5 @@
 //! The injection and repair of faults in the simulator.
 
-use hasup_base::types::NodeId;
 use hasup_ha::pause::Pause;
 use hasup_ha::planned_switchover::PlannedSwitchover;
 
@@ -28,13 +27,24 @@ fn resolve_target(world: &World, target: NodeSelector) -> usize {
         NodeSelector::Active => active,
         NodeSelector::Leader => world.raft.leader.unwrap_or(active),
         NodeSelector::Standby(which) => {
-            let others: Vec<usize> = (0..world.nodes.len())
-                .filter(|node| *node != active && world.nodes[*node].successor.is_none())
-                .collect();
+            let mut others = world.nodes_at(world.entered_site);
+            others.retain(|node| *node != active);
             if others.is_empty() { active } else { others[which % others.len()] }
         }
-        NodeSelector::Node(node) => world.current_node_of(node.min(world.nodes.len() - 1)),
+        NodeSelector::Node(node) => {
+            let node = world.current_node_of(node.min(world.nodes.len() - 1));
+            if world.site_of(node) == world.entered_site {
+                return node;
+            }
+            let local = world.nodes_at(world.entered_site);
+            local[node % local.len()]
+        }
     }
+}
+
+/// Returns all nodes of the entered site, including those that a successor has replaced.
+fn local_nodes(world: &World) -> Vec<usize> {
+    (0..world.nodes.len()).filter(|node| world.site_of(*node) == world.entered_site).collect()
 }
 
 /// Injects `fault` into the simulation.
@@ -46,7 +56,7 @@ pub fn inject(world: &mut World, fault: Fault) {
             power_off(world, node, lasts);
         }
         Fault::PowerAll { lasts } => {
-            for node in 0..world.nodes.len() {
+            for node in local_nodes(world) {
                 let lasts = lasts + world.rng.millis(0, 1_500);
                 power_off(world, node, lasts);
             }
@@ -182,7 +192,7 @@ pub fn inject(world: &mut World, fault: Fault) {
             world.nodes[node].cluster_epoch = world.operator_epoch;
             world.nodes[node].is_powered = true;
             world.nodes[node].guard.is_alive = true;
-            raft::propose(world, None, 0, Command::AddMember(NodeId(node as u64 + 1), info));
+            raft::propose(world, None, 0, Command::AddMember(world.nodes[node].id, info));
             world.schedule_after(10 * MS, Event::DaemonStart { node });
         }
         Fault::Remove { target } => {
@@ -280,7 +290,8 @@ pub fn inject(world: &mut World, fault: Fault) {
     }
 }
 
-fn cut_link(world: &mut World, from: usize, to: usize, lasts: Time) {
+/// Cuts one direction of a link for the duration `lasts`.
+pub fn cut_link(world: &mut World, from: usize, to: usize, lasts: Time) {
     world.network.link_mut(from, to).is_cut = true;
     world.schedule_after(lasts, Event::Heal { heal: Repair::Link { from, to } });
 }
@@ -362,12 +373,14 @@ pub fn heal(world: &mut World, repair: Repair) {
         Repair::Flaky { node } => world.network.change_links_of(node, |link| (link.loss, link.jitter) = (0, 0)),
         Repair::All => {
             world.add_trace(|| "everything is repaired".to_owned());
-            let count = world.nodes.len();
             world.network.repair();
             world.raft.slow_until = 0;
             world.busy = None;
             world.armed.clear();
-            for node in 0..count {
+            if let Some(pair) = &mut world.pair {
+                (pair.reports_delayed_until, pair.wal_blocked_until) = (0, 0);
+            }
+            for node in local_nodes(world) {
                 heal(world, Repair::Thaw { node });
                 heal(world, Repair::Nofailover { node });
                 heal(world, Repair::Clocks { node });
@@ -392,7 +405,7 @@ pub fn heal(world: &mut World, repair: Repair) {
             }
             raft::propose(world, None, 0, Command::Pause(None));
             world.healed_at = Some(world.now);
-            if world.epochs.len() > 1 {
+            if world.has_recovered() {
                 world.schedule_after(0, Event::Heal { heal: Repair::Epochs });
             }
         }

@@ -17,6 +17,7 @@ mod postgres;
 mod raft;
 mod root;
 mod service_role;
+pub mod sites;
 mod steps;
 mod streams;
 pub mod switchover;
@@ -125,6 +126,9 @@ fn handle_event(world: &mut World, event: Event) {
         Event::LeaderAssign { node, term, read, .. } => raft::leader_assign(world, node, term, read),
         Event::Order { node, kind, target, tries } => operations::order(world, node, kind, target, tries),
         Event::OperationTimer { node } => operations::take_steps(world, node),
+        Event::SiteTimer { node, epoch } if is_current_daemon(world, node, epoch) => sites::on_timer(world, node),
+        Event::SiteMessage { to, message } => sites::receive(world, to, message),
+        Event::SiteAction { site, action } => sites::act(world, site, *action),
         Event::Fault { fault } => faults::inject(world, fault),
         Event::Heal { heal } => faults::heal(world, heal),
         Event::EpochProbe { from, to } => epochs::exchange_epoch_notices(world, from, to),
@@ -141,6 +145,7 @@ fn handle_event(world: &mut World, event: Event) {
         | Event::Job { .. }
         | Event::MinorityTimer { .. }
         | Event::RootRequests { .. }
+        | Event::SiteTimer { .. }
         | Event::SupersessionPersisted { .. }
         | Event::PostgresDead { .. }
         | Event::PostgresUp { .. }

@@ -83,7 +83,7 @@ pub fn send_heartbeats(world: &mut World, node: usize) {
     send(world, node, round);
     epochs::apply_epoch_decisions(world, node);
     non_members::ask_membership(world, node);
-    if world.epochs.len() > 1 {
+    if world.has_recovered() {
         epochs::send_epoch_notices(world, node);
     }
     let Some(daemon) = &world.nodes[node].daemon else { return };

@@ -166,8 +166,8 @@ pub fn on_promoted(world: &mut World, node: usize) {
     });
     world.add_trace(|| format!("node {} promoted under generation {generation}, timeline {timeline}", node + 1));
     for stream in 0..world.streams.len() {
-        // WAL fetches from this node end, because it now writes another timeline.
-        if world.streams[stream].primary == node && world.streams[stream].is_fetch {
+        // WAL fetches and cascading streams from this node end, because it now writes another timeline.
+        if world.streams[stream].primary == node && world.streams[stream].forwards() {
             streams::stop_sender(world, stream);
         }
     }

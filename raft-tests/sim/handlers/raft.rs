@@ -28,10 +28,10 @@ const FIREWALL_DETECTION_TIME: Time = 4 * SECOND;
 /// Runs every 50 ms to elect a Raft leader if there is none, and to catch up lagging followers.
 pub fn tick(world: &mut World) {
     let life = world.entered_epoch;
-    if world.epochs.len() > 1 && !epochs::is_epoch_in_use(world, life) {
+    if world.has_recovered() && !epochs::is_epoch_in_use(world, life) {
         return;
     }
-    if world.epochs.len() > 1 && life == world.operator_epoch {
+    if world.has_recovered() && life == world.operator_epoch {
         crate::invariants::i11_superseded_nodes_stop::update_reachability(world);
     }
     if world.nodes.iter().any(SimNode::accepts_minority_writes) {
@@ -354,6 +354,7 @@ pub fn commit(world: &mut World, mut proposal: Proposal) {
             Event::Fault { fault: Fault::Power { target: NodeSelector::Node(node), lasts: Time::MAX / 4 } },
         );
     }
+    super::sites::on_committed(world, &old, &state);
     crate::invariants::on_committed(world, &old, &state);
     faults::on_assignment_committed(world, &old, &state);
     let newest = world.raft.log.len() - 1;
@@ -449,6 +450,7 @@ fn cluster_view(world: &mut World, node: usize, read: usize) -> Option<ClusterVi
     Some(ClusterView {
         has_database,
         allows_even_voters,
+        was_unattended: daemon.site.sighting.was_unattended(now),
         now,
         me,
         quorum_regained_for: daemon.quorum.time_since_regained(now, timing.lease),

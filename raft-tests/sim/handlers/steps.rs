@@ -4,7 +4,7 @@
 //! generation than the latest applied assignment are refused, except those that end a role.
 
 use hasup_base::mutation::Mutation;
-use hasup_base::types::{DataIncarnation, Generation};
+use hasup_base::types::{DataIncarnation, Generation, NodeId};
 use hasup_ha::persistent_state::{DataState, PersistentState};
 use hasup_ha::plan::Step;
 use hasup_ha::view::{CleanStop, PostgresJob, ReplicationSource, SyncStandbyNames};
@@ -16,6 +16,7 @@ use super::minority_writes;
 use super::postgres;
 use super::raft;
 use super::service_role::{self, RoleEnd};
+use super::sites;
 use super::streams;
 use crate::event::Event;
 use crate::faults::FaultTrigger;
@@ -124,6 +125,7 @@ fn is_stale(world: &World, node: usize, step: &Step) -> bool {
         | Step::StartMinorityServices { .. }
         | Step::ExtendMinorityServices
         | Step::EndMinorityServices
+        | Step::ChangeSite(_)
         | Step::StopCleanly { .. } => return false,
     };
     let daemon = world.nodes[node].daemon.as_ref();
@@ -181,6 +183,10 @@ fn persist(
 
 fn advance(world: &mut World, node: usize, step: &Step, phase: u32, spent: Time) -> StepProgress {
     match step {
+        Step::ChangeSite(change) => {
+            sites::propose_change(world, node, change);
+            StepProgress::Done
+        }
         Step::StopServices { generation } => {
             service_role::begin_stop(world, node, *generation);
             StepProgress::Done
@@ -287,18 +293,22 @@ fn advance(world: &mut World, node: usize, step: &Step, phase: u32, spent: Time)
             fetch(world, node, phase, ReplicationSource { node: *from, generation: *under })
         }
         Step::CheckLineage { node: active, promoted } => {
-            let work = JobProgress::Lineage { node: world.index_of(*active), promoted: *promoted };
+            let Some(active) = sites::resolve_source(world, node, *active) else { return StepProgress::Failed };
+            let work = JobProgress::Lineage { node: active, promoted: *promoted };
             let delay = world.rng.millis(5, 60);
             start_job(world, node, PostgresJob::CheckingLineage, work, delay);
             StepProgress::Done
         }
         Step::Rejoin { from, .. } | Step::CopyDatabase { from, .. } => {
-            let from = world.index_of(*from);
-            let is_source = world.nodes[from].pg.is_source() && world.has_same_database(node, from);
+            let Some(from) = sites::resolve_source(world, node, *from) else { return StepProgress::Failed };
+            let is_source = sites::can_copy_from(world, node, from) && world.has_same_database(node, from);
             if phase == 0 && !(world.can_reach(node, from) && world.can_reach(from, node) && is_source) {
                 // Destroy no data while the source is unavailable.
                 delay_retry(world, node, PostgresJob::Rebuilding, "the active node cannot be copied from");
                 return StepProgress::Failed;
+            }
+            if let (0, Step::Rejoin { from, .. }) = (phase, step) {
+                sites::begin_rebuild(world, node, *from);
             }
             if phase < 2 {
                 let rebuilt = |durable: &mut PersistentState| {
@@ -375,6 +385,11 @@ fn advance(world: &mut World, node: usize, step: &Step, phase: u32, spent: Time)
                 } else {
                     StepProgress::Failed
                 };
+            }
+            if world.pair.is_some() && pg.history_files >= timeline.0 {
+                // The other site may have sent the history of a timeline that the assignment did not know.
+                delay_retry(world, node, PostgresJob::Promoting, "this node already has the reserved timeline");
+                return StepProgress::Failed;
             }
             pg.run = ServerState::Promoting;
             pg.promoting_to = timeline.0;
@@ -492,6 +507,10 @@ fn receive_from(
 ) -> StepProgress {
     if phase == 0 {
         return write_file(world, node);
+    }
+    if followed.node == NodeId::OTHER_SITE {
+        let Some(source) = sites::resolve_source(world, node, followed.node) else { return StepProgress::Failed };
+        world.nodes[node].pg.remote_source = source;
     }
     let pg = &mut world.nodes[node].pg;
     pg.follows = Some(followed);
@@ -666,7 +685,8 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
                 return end_job(world, node);
             } else if is_flushed && all {
                 let at = world.boot_time(node);
-                let standbys = world.streams.iter().filter(|stream| stream.primary == node && stream.sender).count();
+                let standbys =
+                    world.streams.iter().filter(|it| it.primary == node && it.sender && !it.is_remote).count();
                 if let Some(daemon) = &mut world.nodes[node].daemon {
                     daemon.cleanly_stopped = Some(CleanStop { generation, at, standbys });
                 }
@@ -682,11 +702,14 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
             let pg = &world.nodes[active].pg;
             let reaches =
                 world.can_reach(node, active) && world.can_reach(active, node) && world.nodes[active].frozen.is_none();
-            if !reaches || !pg.is_source() || pg.promoted != promoted || !world.has_same_database(node, active) {
+            let is_primary = pg.is_source() && pg.promoted == promoted && world.site_of(node) == world.site_of(active);
+            let is_upstream = sites::returns_history(world, node, active, promoted);
+            if !reaches || !(is_primary || is_upstream) || !world.has_same_database(node, active) {
                 return fail_job(world, node, "the active node's history cannot be read");
             }
             let own = &world.nodes[node].pg.wal;
-            let follows = own.is_prefix_of(&pg.wal);
+            // A history does not show how far its last timeline goes, and a receiver may be behind this node on it.
+            let follows = own.is_prefix_of(&pg.wal) || (is_upstream && own.last() == pg.wal.last());
             let verdict = if follows {
                 hasup_ha::view::TimelineComparison::CanFollow
             } else {
@@ -709,7 +732,7 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
             let pg = &world.nodes[from].pg;
             let reaches =
                 world.can_reach(node, from) && world.can_reach(from, node) && world.nodes[from].frozen.is_none();
-            if !reaches || !pg.is_source() || !world.has_same_database(node, from) {
+            if !reaches || !sites::can_copy_from(world, node, from) || !world.has_same_database(node, from) {
                 return fail_job(world, node, "the active node cannot be copied from");
             }
             if let Some(why) = world.disk_refuses(node) {
@@ -721,6 +744,9 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
                     let seen = pg.wal.position(&world.instances);
                     let until = world.now + world.rng.millis(200, 2_500);
                     world.nodes[node].pg.partial_backup_position = Some(seen);
+                    if world.pair.is_some() {
+                        sites::discard_wal(world, node, from);
+                    }
                     if let Some(running) = world.nodes[node].daemon.as_mut().and_then(|daemon| daemon.running.as_mut())
                     {
                         running.work = JobProgress::Rebuild { from, copy: Some((start, epoch, until)) };

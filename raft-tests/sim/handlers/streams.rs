@@ -1,11 +1,13 @@
 //! The simulated replication connections between PostgreSQL servers: admission, the flow of WAL, and how each end
 //! notices that the other is gone.
 
+use hasup_base::types::NodeId;
 use hasup_ha::capabilities::Capabilities;
 use hasup_ha::record::DataMember;
 
 use super::control;
 use super::postgres;
+use super::sites;
 use crate::event::Event;
 use crate::postgres::{ReplicationStream, ServerState, sync_membership};
 use crate::rng::Time;
@@ -15,7 +17,7 @@ use crate::world::World;
 pub fn on_sender_reload(world: &mut World, stream: usize) {
     let World { nodes, streams, .. } = world;
     let stream = &mut streams[stream];
-    if stream.sender && !stream.is_fetch {
+    if stream.sender && !stream.forwards() && !stream.is_remote {
         (stream.counts, stream.k) = sync_membership(&nodes[stream.primary].pg.sync_names, &stream.member);
     }
 }
@@ -39,17 +41,21 @@ pub fn connect(world: &mut World, node: usize) {
     if pg.run != ServerState::Standby || !pg.is_replayed || pg.receiver.is_some() {
         return;
     }
-    let primary = world.index_of(followed.node);
-    let is_reachable = world.can_reach(node, primary) && world.can_reach(primary, node);
+    let is_remote = followed.node == NodeId::OTHER_SITE;
+    let primary = if is_remote { pg.remote_source } else { world.index_of(followed.node) };
+    let is_reachable = world.can_reach(node, primary)
+        && world.can_reach(primary, node)
+        && !sites::is_wal_blocked(world, node, primary);
     let sender = &world.nodes[primary].pg;
     let has_slot = |stream: &ReplicationStream| stream.primary == primary && stream.standby == node && stream.sender;
     // A replica's connection is like that of a fetch: it may go to a standby, and no commit waits for it.
     let is_replica = Capabilities::unmarked(world.nodes[node].kind).is_replica();
     let is_fetch = pg.is_fetching || is_replica;
-    let is_busy = !is_replica && world.streams_through_slots() && world.streams.iter().any(has_slot);
+    let is_cascading = world.pair.is_some() && !is_fetch && sender.can_serve_fetch();
+    let is_busy = !is_replica && !is_remote && world.streams_through_slots() && world.streams.iter().any(has_slot);
     let is_let_in = is_reachable
         && world.nodes[primary].frozen.is_none()
-        && (sender.is_primary() || (is_fetch && sender.can_serve_fetch()))
+        && (sender.is_primary() || is_cascading || (is_fetch && sender.can_serve_fetch()))
         && sender.admits_standbys
         && !is_busy
         && world.has_same_database(node, primary)
@@ -60,7 +66,8 @@ pub fn connect(world: &mut World, node: usize) {
         return;
     }
     let member = DataMember { node: world.nodes[node].id, incarnation: world.nodes[node].disk.durable.incarnation };
-    let (counts, k) = if is_fetch { (false, 1) } else { sync_membership(&sender.sync_names, &member) };
+    let (counts, k) =
+        if is_fetch || is_cascading || is_remote { (false, 1) } else { sync_membership(&sender.sync_names, &member) };
     let stream = ReplicationStream {
         primary,
         primary_epoch: sender.epoch,
@@ -69,6 +76,8 @@ pub fn connect(world: &mut World, node: usize) {
         member,
         generation: followed.generation,
         is_fetch,
+        is_cascading,
+        is_remote,
         history: sender.wal.clone(),
         flushed: None,
         sent: pg.wal.end(),
@@ -104,8 +113,8 @@ pub fn send_wal(world: &mut World, stream: usize) {
     let log = world.network.wal_delay(primary, standby, end - world.streams[stream].sent);
     let delay = log + world.network.tcp_delay(&mut world.rng, primary, standby) + world.rng.micros(200, 1_500);
     let s = &mut world.streams[stream];
-    if s.is_fetch {
-        // A standby that serves a fetch may meanwhile have received the WAL of another primary.
+    if s.forwards() {
+        // A standby that serves the stream may meanwhile have received the WAL of another primary.
         s.history.clone_from(&world.nodes[primary].pg.wal);
     }
     s.is_busy = true;
@@ -149,7 +158,7 @@ pub fn wal_arrives(world: &mut World, stream: usize, upto: u64, tries: u32) {
     }
     crate::invariants::on_flushed(world, stream);
     for onward in 0..world.streams.len() {
-        if world.streams[onward].is_fetch && world.streams[onward].primary == standby {
+        if world.streams[onward].forwards() && world.streams[onward].primary == standby {
             send_wal(world, onward);
         }
     }

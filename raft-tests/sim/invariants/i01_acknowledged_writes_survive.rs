@@ -21,10 +21,9 @@ pub fn check(world: &mut World, node: usize, instance: usize) {
     // An in-place restore and a roll-back undo writes on purpose, and L33 checks where they remain.
     let is_kept = |former: &usize| !world.is_undone(*former, world.switch_of(instance));
     let lost = (0..instance).filter(is_before).filter(is_kept).find(|former| {
-        let acknowledged = world.instances[*former].acknowledged;
-        let began = world.instances[*former].start.end() + 1;
-        // The first WAL record after a promotion is not a client's commit.
-        acknowledged > began && !wal.holds(*former, acknowledged)
+        let it = &world.instances[*former];
+        // I14 covers the writes from before a forced promotion of a site.
+        it.has_commits() && !wal.holds(*former, it.acknowledged) && world.are_on_one_branch(*former, instance)
     });
     if let Some(former) = lost {
         let former = &world.instances[former];

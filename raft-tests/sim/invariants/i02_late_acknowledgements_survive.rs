@@ -28,7 +28,7 @@ pub fn check(world: &mut World, node: usize, instance: usize, lsn: u64) {
 /// Checks that an assignment becomes established only once k standbys hold the WAL up to its promotion.
 pub fn check_established(world: &mut World, old: &ClusterState, new: &ClusterState) {
     let (Some((old, _)), Some((new, _))) = (&old.record, &new.record) else { return };
-    if old.opened || !new.opened {
+    if old.opened || !new.opened || new.receives() {
         return;
     }
     let is_its = |instance: &PrimaryInstance| {

@@ -4,7 +4,7 @@
 
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::quorum::majority_of_every;
-use hasup_ha::record::PriorAssignment;
+use hasup_ha::record::{AssignmentReason, PriorAssignment};
 
 use crate::raft::ClusterState;
 use crate::world::World;
@@ -13,7 +13,9 @@ use crate::world::World;
 pub fn check_assignment(world: &mut World, old: &ClusterState, new: &ClusterState) {
     let records = &old.operations;
     let (Some((old, _)), Some((new, _))) = (&old.record, &new.record) else { return };
-    if new.promoted == old.promoted {
+    // A receiver that moves to the other site's next timeline keeps its role (L38).
+    let is_same_receiver = old.receives() && new.receives() && new.why == AssignmentReason::Renewed;
+    if new.promoted == old.promoted || (is_same_receiver && new.node == old.node) {
         return;
     }
     let generation = old.generation;

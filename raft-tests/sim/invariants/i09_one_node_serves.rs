@@ -5,7 +5,7 @@ use crate::rng::{MS, Time};
 use crate::world::World;
 
 /// The time for which a machine that resumes from a freeze may still run its services.
-const THAW_TOLERANCE: Time = 150 * MS;
+pub const THAW_TOLERANCE: Time = 150 * MS;
 
 fn is_serving(world: &World, node: usize) -> bool {
     let host = &world.nodes[node];

@@ -81,7 +81,7 @@ fn convergence_problem(world: &World) -> Option<String> {
                 return Some(format!("the switchover to node {id} never finished"));
             }
         } else if node == active {
-            if host.pg.run != ServerState::Primary {
+            if host.pg.run != ServerState::Primary && !record.receives() {
                 return Some(format!("node {id} is active but not a primary"));
             }
         } else if info.kind == MemberKind::Replica {

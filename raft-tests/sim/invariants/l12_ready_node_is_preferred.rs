@@ -30,7 +30,8 @@ pub fn check_choice(world: &mut World, view: &ClusterView, new: &Assignment) {
         if !view.has_database {
             return (report.barred >= old.generation).then_some(new.start);
         }
-        report.data?.stated.filter(|stated| stated.under >= old.generation).map(|stated| stated.position)
+        let stated = report.data?.stated.filter(|stated| stated.under >= old.generation)?;
+        old.counts_timeline(stated.position.timeline).then_some(stated.position)
     };
     let is_ready = |node: &NodeId| {
         let member = &view.members[node];

@@ -12,6 +12,7 @@ pub mod i10_writes_resume;
 pub mod i11_superseded_nodes_stop;
 pub mod i12_minority_writes_are_bounded;
 pub mod i13_non_members_do_no_harm;
+pub mod i14_one_site_writes;
 mod l12_ready_node_is_preferred;
 mod l31_no_database;
 mod l33_in_place_restore;
@@ -48,6 +49,7 @@ pub fn on_promoted(world: &mut World, node: usize, instance: usize) {
     i07_timelines_are_unique::check(world, instance);
     l33_in_place_restore::check_promotion(world, instance);
     i01_acknowledged_writes_survive::check(world, node, instance);
+    i14_one_site_writes::check_promotion(world, instance);
 }
 
 /// Runs the checks for a commit that is acknowledged as safely replicated.
@@ -58,6 +60,9 @@ pub fn on_acknowledged(world: &mut World, node: usize, instance: usize, lsn: u64
     i02_late_acknowledgements_survive::check(world, node, instance, lsn);
     i08_sync_standby_sets_overlap::check(world, node, instance, lsn);
     l36_two_zones::check(world, node, instance, lsn);
+    if world.pair.is_some() {
+        i14_one_site_writes::check_acknowledged(world, node, instance, lsn);
+    }
 }
 
 /// Runs the checks for a node that acknowledges a commit to a client.
