@@ -349,8 +349,14 @@ async fn unknown_paths_and_methods_reveal_nothing_without_the_token() {
 #[tokio::test]
 async fn only_the_listed_operations_are_served_without_the_api_token() {
     const OPEN: [&str; 4] = ["GET /v1/health", "GET /v1/ca", "GET /v1/life", "POST /v1/life"];
-    const READABLE: [&str; 5] =
-        ["GET /v1/status", "GET /metrics", "GET /v1/openapi.json", "GET /v1/files", "POST /v1/files/wait"];
+    const READABLE: [&str; 6] = [
+        "GET /v1/status",
+        "GET /v1/site",
+        "GET /metrics",
+        "GET /v1/openapi.json",
+        "GET /v1/files",
+        "POST /v1/files/wait",
+    ];
     let router = TestRouter::start().await;
     for (line, operation) in described_operations() {
         let is_role_endpoint = line.starts_with("GET") && operation["tags"][0] == BALANCER_TAG;
