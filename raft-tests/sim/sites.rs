@@ -278,8 +278,8 @@ impl PairSchedule {
         self.wait(5_000, 11_000);
     }
 
-    /// A cut-off site creates timelines above those of the promoted one. One of its nodes keeps them, as it is off until
-    /// the writes move back.
+    /// A cut-off site creates timelines above those of the promoted one. One of its nodes keeps them, as it is off
+    /// until the writes move back.
     fn abandoned_timeline(&mut self) {
         let lasts = self.rng.millis(4_500, 6_000);
         self.add((0, 0), Writer, cut_all(lasts));

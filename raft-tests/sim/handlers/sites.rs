@@ -263,7 +263,7 @@ pub fn returns_history(world: &World, node: usize, source: usize, promoted: Gene
     }
 }
 
-/// Begins a rebuild of `node` from `source`. A receiver durably marks its WAL for salvage, and the mark outlasts its role.
+/// Begins a rebuild of `node` from `source`. A receiver durably marks its WAL for salvage, whatever role follows.
 pub fn begin_rebuild(world: &mut World, node: usize, source: NodeId) {
     if source != NodeId::OTHER_SITE {
         reach(world, Milestone::StandbyRebuilds);
