@@ -11,7 +11,6 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::access_rules::probe;
 use crate::backup::{enable_backups, now_ms, restore_rows_by_hand, wait_until_restorable};
 use crate::major_upgrade::Writer;
 use crate::network::TestNetwork;
@@ -112,7 +111,8 @@ fn follow(nodes: &mut [TestNode], member: &TestNode) {
 /// Runs `arguments` with psql as superuser in the database `app`, and returns the output if that succeeds.
 fn try_psql(node: &TestNode, arguments: &[&str]) -> Option<String> {
     let mut psql = Command::new("psql");
-    psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", "app", "-h"]).arg(node.data_dir().join("sock"));
+    psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", "app", "-h"])
+        .arg(node.data_dir().join("sock"));
     let output = psql.args(["-p", &node.ports[2].to_string()]).args(arguments).output().unwrap();
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
@@ -120,6 +120,12 @@ fn try_psql(node: &TestNode, arguments: &[&str]) -> Option<String> {
 /// Returns whether the PostgreSQL of `node` commits the row `id`.
 fn commits(node: &TestNode, id: u64) -> bool {
     try_psql(node, &["-c", &format!("insert into written values ({id})")]).is_some()
+}
+
+/// Returns whether a load balancer would send writes to `node`.
+fn claims_to_be_primary(node: &TestNode) -> bool {
+    let url = format!("https://{}/primary", node.api_address());
+    Command::new("curl").args(["-fsk", "--noproxy", "*", &url]).output().unwrap().status.success()
 }
 
 fn rows_of(node: &TestNode) -> BTreeSet<u64> {
@@ -146,7 +152,8 @@ fn wait_for_result(node: &TestNode, query: &str, expected: &str) {
 /// Waits until `hasup site` on `node` shows a state that `is_expected`, and returns it.
 #[track_caller]
 fn wait_for_site(node: &TestNode, what: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
-    node.wait_for_status(what, |status| status["me"] == node.name.as_str() && is_expected(&status["site"]))["site"].take()
+    node.wait_for_status(what, |status| status["me"] == node.name.as_str() && is_expected(&status["site"]))["site"]
+        .take()
 }
 
 #[track_caller]
@@ -227,12 +234,12 @@ fn writes_move_to_the_other_site_and_a_lost_site_returns() {
     };
     let (east, west) = (&pair.east[0], &pair.west[0]);
     let copies = pair.copies();
-    assert_eq!([east, west].map(|node| probe(node, "/primary")), [200, 503]);
+    assert_eq!([east, west].map(claims_to_be_primary), [true, false]);
 
     // The string of either site reaches both.
     let writer = Writer::start(west, &[]);
     switch_over(east, &pair.east, &pair.west, &writer);
-    assert_eq!([east, west].map(|node| probe(node, "/primary")), [503, 200]);
+    assert_eq!([east, west].map(claims_to_be_primary), [false, true]);
     switch_over(east, &pair.west, &pair.east, &writer);
     pair.wait_for_rows(&writer.stop().rows);
     assert_eq!(pair.copies(), copies);
@@ -291,10 +298,11 @@ fn settings_access_rules_and_passwords_follow_the_writing_site() {
         east.json(&["postgres", "apply", file.to_str().unwrap()]);
     };
     let name = "settings_access_rules_and_passwords_follow_the_writing_site";
-    let Some(pair) = Pair::start(name, 173, [1, 1], prepare) else { return };
+    let Some(pair) = Pair::start(name, 173, [2, 1], prepare) else { return };
     let (east, west) = (&pair.east[0], &pair.west[0]);
     let admits = |dsn: &str| Command::new("psql").args(["-XAtwc", "select 1", dsn]).output().unwrap().status.success();
-    let uri = |node: &TestNode, flags: &[&str]| node.json(&[&["dsn"], flags].concat())["uri"].as_str().unwrap().to_owned();
+    let uri =
+        |node: &TestNode, flags: &[&str]| node.json(&[&["dsn"], flags].concat())["uri"].as_str().unwrap().to_owned();
     let guest = format!("host={} port={} user=guest password=secret dbname=postgres", west.host, west.ports[2]);
     assert_eq!(west.sql("show max_connections"), "230");
     assert_eq!(west.sql("select count(*) > 0 from pg_stat_statements"), "t");
@@ -310,8 +318,8 @@ fn settings_access_rules_and_passwords_follow_the_writing_site() {
     // A standby stops at a higher limit of its primary, unless it has that limit itself.
     east.json(&["postgres", "set", "max_connections=260"]);
     east.json(&["postgres", "restart"]);
-    assert!(commits(east, 1));
-    wait_for_rows(west, &[1].into());
+    assert!(commits(&pair.east[find_active(&pair.east)], 900));
+    wait_for_rows(west, &[900].into());
 
     for node in [east, west] {
         node.json(&["ca", "rotate"]);
@@ -403,11 +411,14 @@ fn unpaired_site_is_locked_out_and_another_can_follow() {
     let Some(pair) = Pair::start(name, 176, [1, 1], |_| ()) else { return };
     let (east, west) = (&pair.east[0], &pair.west[0]);
     let slots = "select count(*) from pg_replication_slots";
-    assert_eq!([east.sql(HAS_OTHER_SITE), east.sql(slots)], ["t", "1"]);
+    wait_for_result(east, HAS_OTHER_SITE, "t");
+    wait_for_result(east, slots, "1");
 
     let mut third = new_nodes(&pair.network, 3, 1);
     let token = save_token(&third[0], east);
-    third[0].try_start(&["start", "--follow", &east.peer_address(), "--token-file", &token]).assert_fails(3, &["unpair"]);
+    third[0]
+        .try_start(&["start", "--follow", &east.peer_address(), "--token-file", &token])
+        .assert_fails(3, &["unpair"]);
 
     west.hasup(&["site", "unpair", "--yes"]).assert_fails(3, &["Only a site that writes"]);
     east.json(&["site", "unpair", "--yes"]);
@@ -433,7 +444,7 @@ fn unpaired_site_is_locked_out_and_another_can_follow() {
 fn site_that_has_missed_too_much_wal_neither_blocks_the_writer_nor_claims_to_be_ready() {
     let _slot = acquire_test_slot();
     let prepare = |east: &TestNode| {
-        east.json(&["postgres", "set", "max_slot_wal_keep_size=32MB", "wal_keep_size=0"]);
+        east.json(&["postgres", "set", "max_slot_wal_keep_size=32MB"]);
     };
     let name = "site_that_has_missed_too_much_wal_neither_blocks_the_writer_nor_claims_to_be_ready";
     let Some(mut pair) = Pair::start(name, 177, [1, 1], prepare) else { return };
@@ -441,17 +452,18 @@ fn site_that_has_missed_too_much_wal_neither_blocks_the_writer_nor_claims_to_be_
     pair.west[0].stop();
     let east = &pair.east[0];
     let first_segment = east.sql("select pg_walfile_name(pg_current_wal_lsn())");
-    for id in 1..=12 {
+    // hasup keeps at least 64 segments.
+    for id in 1..=70 {
         assert!(commits(east, id));
         east.sql("select pg_switch_wal()");
-        east.sql("checkpoint");
     }
+    east.sql("checkpoint");
     assert!(!east.data_dir().join("pgdata/pg_wal").join(first_segment).exists());
 
     pair.west[0].run();
     wait_until(TIMEOUT, || {
         let is_ready = wait_for_role(&pair.east[0], "writing")["takeover_obstacle"].is_null();
-        assert!(!is_ready || rows_of(&pair.west[0]).contains(&12), "the site is reported as ready without the rows");
+        assert!(!is_ready || rows_of(&pair.west[0]).contains(&70), "the site is reported as ready without the rows");
         require!(is_ready, "the site has not caught up")
     });
 }
@@ -527,7 +539,8 @@ fn backups_continue_at_the_site_that_writes_and_earlier_times_stay_restorable() 
     east.json(&["backup", "verify"]);
     let ranges = east.json(&["backup", "list"])["restorable"].take();
     let covers = |at_ms: u64| {
-        let is_within = |range: &Value| (range["from"].as_u64()..=range["until"].as_u64()).contains(&Some(at_ms / 1000));
+        let is_within =
+            |range: &Value| (range["from"].as_u64()..=range["until"].as_u64()).contains(&Some(at_ms / 1000));
         ranges.as_array().unwrap().iter().any(is_within)
     };
     assert_eq!([first, second, third].map(covers), [true, false, true], "{ranges}");

@@ -189,7 +189,8 @@ async fn start_node(
         (Some(identity), _) => identity,
         (None, InitRequest::Start { adopt, follow, .. }) => {
             let first =
-                bootstrap::prepare_first_node(config, &programs, &layout, *adopt, restore.as_ref(), follow.as_ref()).await?;
+                bootstrap::prepare_first_node(config, &programs, &layout, *adopt, restore.as_ref(), follow.as_ref())
+                    .await?;
             if follow.is_some() {
                 programs = find_programs(config, first.postgres_major)?;
             }
@@ -276,11 +277,15 @@ async fn start_node(
     let create_cluster = async |options| {
         let origin = match (&restore, &begin) {
             (Some(restore), _) => Origin::Restore(restore),
-            (None, InitRequest::Start { follow: Some(_), .. }) => Origin::Follow(Box::new(follow::load_grant(&config.data_dir)?)),
+            (None, InitRequest::Start { follow: Some(_), .. }) => {
+                Origin::Follow(Box::new(follow::load_grant(&config.data_dir)?))
+            }
             (None, _) => Origin::Database,
         };
-        bootstrap::write_initial_cluster_records(config, &identity, &trust, &consensus, options, &postgres, is_agent, &origin)
-            .await
+        bootstrap::write_initial_cluster_records(
+            config, &identity, &trust, &consensus, options, &postgres, is_agent, &origin,
+        )
+        .await
     };
     if let InitRequest::Start { options, restore: true, .. } = &begin {
         // No client may see the store before it is restored.

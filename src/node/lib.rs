@@ -96,7 +96,9 @@ pub use self::cluster::peer_service::FIRST_NODE_PRIORITY;
 use self::cluster::peer_service::PeerRequestHandler;
 pub use self::cluster::receivers::Receivers;
 use self::cluster::secret::NodeSecret;
-pub use self::cluster::site::messages::{Pairing, PairingGrant, PairingRequest, PairingResponse, SiteDescription, SiteNode};
+pub use self::cluster::site::messages::{
+    Pairing, PairingGrant, PairingRequest, PairingResponse, SiteDescription, SiteNode,
+};
 use self::cluster::{Cluster, ClusterResources, LocalNode};
 use self::control::act::StepExecutor;
 use self::control::base_backup::BaseBackupClient;
@@ -746,7 +748,11 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
     if cluster.local_node.holds_database() {
         tasks.spawn(
             "site configuration",
-            database::site::follow_writer(Arc::clone(cluster), Arc::clone(&database.local), Arc::clone(&database.app_password)),
+            database::site::follow_writer(
+                Arc::clone(cluster),
+                Arc::clone(&database.local),
+                Arc::clone(&database.app_password),
+            ),
         );
         tasks.spawn(
             "slots",

@@ -110,7 +110,9 @@ pub(super) async fn prepare_first_node(
     let (trust, authority) = NodeCredentials::for_new_cluster(keys, node, certificate_hosts(config), wall_now())
         .context("create the cluster's CA")?;
     let postgres_major = match follow {
-        Some(followed) => Some(follow::pair(config, programs, followed, &cluster_id, trust.ca_certificates.concat()).await?),
+        Some(followed) => {
+            Some(follow::pair(config, programs, followed, &cluster_id, trust.ca_certificates.concat()).await?)
+        }
         None => None,
     };
     trust.save(&config.data_dir).context("save this node's certificates")?;

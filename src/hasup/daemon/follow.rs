@@ -93,5 +93,7 @@ pub(super) fn load_grant(data_dir: &Path) -> anyhow::Result<PairingGrant> {
 }
 
 pub(super) fn remove_grant(data_dir: &Path) -> anyhow::Result<()> {
-    remove_durably(&grant_path(data_dir)).map(drop).context("remove the local copy of the pairing, which is in the store now")
+    remove_durably(&grant_path(data_dir))
+        .map(drop)
+        .context("remove the local copy of the pairing, which is in the store now")
 }

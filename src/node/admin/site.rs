@@ -71,7 +71,9 @@ pub(super) async fn handle(cluster: &Cluster, backup: &BackupParts, request: Sit
     let state = cluster.store.read().await?;
     let Some(site) = site_of(&state) else {
         return match request {
-            SiteRequest::Unpair => Ok(ActionResponse::unchanged("This cluster has no second site. Nothing was changed")),
+            SiteRequest::Unpair => {
+                Ok(ActionResponse::unchanged("This cluster has no second site. Nothing was changed"))
+            }
             SiteRequest::Switchover | SiteRequest::Promote | SiteRequest::Resume => Err(not_paired_error()),
         };
     };
@@ -120,7 +122,8 @@ async fn wait_for<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> O
 }
 
 fn unfinished_error(what: &str) -> ApiError {
-    let message = format!("{what} has begun, but is not finished. It continues by itself. `hasup site` shows its state");
+    let message =
+        format!("{what} has begun, but is not finished. It continues by itself. `hasup site` shows its state");
     ApiError::new(ErrorCode::Unknown, message)
 }
 
@@ -148,9 +151,8 @@ fn takeover_obstacle(cluster: &Cluster) -> Option<String> {
 
 /// Starts the switchover from this site, which writes in `term`. Succeeds if that has started already.
 pub(super) async fn begin_handover(cluster: &Cluster, backup: &BackupParts, term: u64) -> Result<(), ApiError> {
-    let has_begun = |site: &Site| {
-        site.term == term && matches!(site.phase, SitePhase::HandingOver | SitePhase::Resigned { .. })
-    };
+    let has_begun =
+        |site: &Site| site.term == term && matches!(site.phase, SitePhase::HandingOver | SitePhase::Resigned { .. });
     if site_of(&*cluster.store.read().await?).is_some_and(has_begun) {
         return Ok(());
     }
@@ -229,7 +231,9 @@ async fn take_over(cluster: &Cluster, term: u64) -> ApiResult {
         writing_node(cluster).map(Ok).or_else(|| is_given_up.then(|| Err(not_taken_over_error(cluster))))
     };
     let node = wait_for(RESULT_TIMEOUT - limit, outcome).await.ok_or_else(|| unfinished_error("The switchover"))??;
-    Ok(ActionResponse::response(format!("This site writes now, on {node}, and the other follows it. No commit was lost")))
+    Ok(ActionResponse::response(format!(
+        "This site writes now, on {node}, and the other follows it. No commit was lost"
+    )))
 }
 
 /// Returns the most WAL that a running data node of this site has, or `None` if none has a complete database.
@@ -279,7 +283,8 @@ async fn promote(cluster: &Cluster, site: &Site) -> ApiResult {
     let fact = "an operator accepted the loss of the commits that have not arrived";
     change_assignment(cluster, fact, "this site is promoted by force", change).await?;
 
-    let node = wait_for(RESULT_TIMEOUT, || writing_node(cluster)).await.ok_or_else(|| unfinished_error("The promotion"))?;
+    let node =
+        wait_for(RESULT_TIMEOUT, || writing_node(cluster)).await.ok_or_else(|| unfinished_error("The promotion"))?;
     Ok(ActionResponse::response(format!(
         "This site writes now, on {node}. If the other site still runs, it may accept writes until it reaches this one. \
          It then stops, offers the rows that it had not sent with `hasup salvage`, and follows"
@@ -309,7 +314,8 @@ async fn resume(cluster: &Cluster, site: &Site) -> ApiResult {
 /// Ends this site's wait for the other's answer, and returns the node that then accepts writes.
 async fn write_without_confirmation(cluster: &Cluster) -> Result<String, ApiError> {
     let change = |_: &ReplicatedState, current: &Assignment| {
-        let changed = || ApiError::new(ErrorCode::Conflict, "The state of this site has just changed. See `hasup site`");
+        let changed =
+            || ApiError::new(ErrorCode::Conflict, "The state of this site has just changed. See `hasup site`");
         current.resumed().ok_or_else(changed)
     };
     let fact = "an operator decided not to wait for the other site";
@@ -331,7 +337,8 @@ async fn unpair(cluster: &Cluster, site: &Site) -> ApiResult {
              command here",
         ))
     };
-    change_assignment(cluster, "an operator ended the pairing", "this cluster has no second site any more", change).await?;
+    change_assignment(cluster, "an operator ended the pairing", "this cluster has no second site any more", change)
+        .await?;
 
     // The record counts for nothing now, and a new pairing replaces it.
     if let Err(error) = cluster.update_record::<Pairing>(|_| Ok(None), None).await {

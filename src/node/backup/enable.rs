@@ -161,15 +161,16 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
 
     let BackupResults { runs, archive_failure, .. } = BackupResults::of(&state, &settings)?;
     let has_no_failure = runs.failure.is_none() && archive_failure.is_none();
-    let (request, changed) =
-        if is_suspended || same_target.is_some_and(|old| old.is_enabled) && has_no_failure && runs.last_success.is_some() {
-            (None, has_new_settings)
-        } else if !has_new_settings && has_no_failure && runs.requested > runs.answered {
-            // The first backup is still running.
-            (Some(runs.requested), false)
-        } else {
-            (Some(requests::request_run(cluster, &settings, false, None).await?), true)
-        };
+    let (request, changed) = if is_suspended
+        || same_target.is_some_and(|old| old.is_enabled) && has_no_failure && runs.last_success.is_some()
+    {
+        (None, has_new_settings)
+    } else if !has_new_settings && has_no_failure && runs.requested > runs.answered {
+        // The first backup is still running.
+        (Some(runs.requested), false)
+    } else {
+        (Some(requests::request_run(cluster, &settings, false, None).await?), true)
+    };
     let mut message = format!("Backups go to {location}: {schedule}");
     if is_suspended {
         message += ".\nThey start when this site writes";

@@ -87,6 +87,8 @@ pub(crate) struct SiteLink {
     marks: Mutex<LagMarks>,
     pub(crate) local: Mutex<LocalFacts>,
     pub(crate) lease_sighting: Mutex<LeaseSighting>,
+    /// Held while the files that admit the other site to PostgreSQL are changed.
+    pub(crate) admission: tokio::sync::Mutex<()>,
     is_proposing: AtomicBool,
 }
 
@@ -98,6 +100,7 @@ impl SiteLink {
             error: Mutex::default(),
             marks: Mutex::default(),
             local: Mutex::default(),
+            admission: tokio::sync::Mutex::default(),
             lease_sighting: Mutex::default(),
             is_proposing: AtomicBool::new(false),
         }

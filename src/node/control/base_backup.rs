@@ -84,7 +84,9 @@ impl BaseBackupClient {
     ) -> Result<Option<String>, StepError> {
         let postgres = &self.database.postgres;
         // The backups' engine cannot limit its rate.
-        let is_free_choice = self.copy_rate_kib.is_none() && !has_receiver(&self.cluster.store.state()) && self.stored_source()?.is_none();
+        let is_free_choice = self.copy_rate_kib.is_none()
+            && !has_receiver(&self.cluster.store.state())
+            && self.stored_source()?.is_none();
         if !is_free_choice || !is_first_copy(postgres.layout())? || self.restore_failure.lock().is_some() {
             return Ok(None);
         }

@@ -312,9 +312,7 @@ impl ControlLoop {
                 false => !is_stopped_for_upgrade && heard.is_some_and(|peer| peer.is_recently_reachable(boot_now())),
             };
             // A delayed replica asks for WAL from its replay position, although it has that WAL on its disk.
-            if !self.has_delayed_wal()
-                && self.database.source.search_log_for_receiver_errors(origin, is_heard)
-            {
+            if !self.has_delayed_wal() && self.database.source.search_log_for_receiver_errors(origin, is_heard) {
                 self.spawn_wal_removal_check(origin, record.promoted);
             }
             // A database that is being rebuilt may legitimately wait for WAL from its source.
@@ -457,7 +455,8 @@ impl ControlLoop {
         let is_abandoned = self.database.foreign_timelines.has_abandoned_timelines();
         if let (Some(record), Some(end)) =
             (record.filter(|record| is_abandoned || knows_all(record)), postgres.position)
-            && (is_abandoned || !self.database.foreign_timelines.is_cluster_timeline(end.timeline, record.timeline_limit()))
+            && (is_abandoned
+                || !self.database.foreign_timelines.is_cluster_timeline(end.timeline, record.timeline_limit()))
         {
             postgres.position = self.database.foreign_timelines.end_of_cluster_wal(end, record.timeline_limit());
             if lineage != Some((record.promoted, TimelineComparison::Diverged)) {
@@ -691,7 +690,9 @@ fn describe_node_state(
         }
         NodeState::Joining => "about to copy the database",
         NodeState::Standby if is_stopping => "hasup is stopping, and PostgreSQL with it",
-        NodeState::Standby if plan.lease_intent.requests.is_some() => "runs PostgreSQL read-only, behind the other site",
+        NodeState::Standby if plan.lease_intent.requests.is_some() => {
+            "runs PostgreSQL read-only, behind the other site"
+        }
         NodeState::Standby => "runs PostgreSQL read-only, behind the active node",
         NodeState::Promoting if is_primary => "testing a first write",
         NodeState::Promoting => "starting PostgreSQL as the primary",
@@ -769,10 +770,12 @@ fn describe_server_state(plan: &NodePlan) -> String {
 /// Returns whether PostgreSQL's state is about to change, so that it should be polled every few milliseconds.
 fn expects_postgres_change(plan: &NodePlan) -> bool {
     !matches!(plan.state, NodeState::Active | NodeState::Standby | NodeState::Witness | NodeState::Minority)
-        || plan
-            .waiting_on
-            .iter()
-            .any(|waiting| matches!(waiting, NodeWaitReason::WalReplay | NodeWaitReason::NextAssignment { .. } | NodeWaitReason::OtherSite(_)))
+        || plan.waiting_on.iter().any(|waiting| {
+            matches!(
+                waiting,
+                NodeWaitReason::WalReplay | NodeWaitReason::NextAssignment { .. } | NodeWaitReason::OtherSite(_)
+            )
+        })
         || !plan.steps.is_empty()
 }
 

@@ -22,7 +22,8 @@ pub(super) fn record_round(cluster: &Cluster, state: &ReplicatedState, view: &No
         peer => peer.filter(|peer| peer.is_recently_reachable(view.now)).map(|peer| &peer.report),
     };
     // On any other timeline, WAL may have diverged from the writer's.
-    let position_of = |node| report_of(node)?.data?.position.filter(|position| position.timeline == assignment.timeline);
+    let position_of =
+        |node| report_of(node)?.data?.position.filter(|position| position.timeline == assignment.timeline);
     let data_nodes = || state.members.values().filter(|member| member.capabilities().holds_data).map(|it| it.id);
 
     let received = position_of(assignment.node).filter(|_| !site.receives || site.follows_writer());
@@ -80,5 +81,6 @@ fn find_obstacle(
     if candidates.any(|member| obstacle_of(member.id).is_none()) {
         return None;
     }
-    obstacle_of(first).map(|it| format!("none of its nodes is ready; of {}, {}", member_name(first, state), it.phrase()))
+    obstacle_of(first)
+        .map(|it| format!("none of its nodes is ready; of {}, {}", member_name(first, state), it.phrase()))
 }

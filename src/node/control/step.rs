@@ -82,9 +82,15 @@ fn require_member(cluster: &Cluster, node: NodeId) -> Result<Arc<Member>, StepEr
 
 pub(crate) fn replication_source(cluster: &Cluster, node: NodeId) -> Result<SourceServer, StepError> {
     if node == NodeId::OTHER_SITE {
-        let source = cluster.site.source_node().ok_or_else(|| StepError::Other("the other site has no primary".to_owned()))?;
+        let source =
+            cluster.site.source_node().ok_or_else(|| StepError::Other("the other site has no primary".to_owned()))?;
         let host = source.postgres_host.trim_matches(['[', ']']).to_owned();
-        return Ok(SourceServer { host, addresses: Vec::new(), port: source.postgres_port, ssl_mode: SslMode::OtherSite });
+        return Ok(SourceServer {
+            host,
+            addresses: Vec::new(),
+            port: source.postgres_port,
+            ssl_mode: SslMode::OtherSite,
+        });
     }
     let member = require_member(cluster, node)?;
     let host = member.postgres_host.trim_matches(['[', ']']).to_owned();
@@ -108,14 +114,19 @@ pub(crate) async fn fetch_and_compare_timeline_history(
     };
     let compared = fetch_timeline_history(cluster, node, record.timeline).await.and_then(|text| {
         let history = TimelineHistory::parse(record.timeline, &text)?;
-        database.history.compare_with_primary_history(promoted, own, &history).map_err(|error| format_error_chain(&error))
+        database
+            .history
+            .compare_with_primary_history(promoted, own, &history)
+            .map_err(|error| format_error_chain(&error))
     });
     compared.map(|()| true).map_err(|error| format!("compare the timeline histories: {error}"))
 }
 
 async fn fetch_timeline_history(cluster: &Cluster, node: NodeId, timeline: Timeline) -> Result<String, String> {
     if node == NodeId::OTHER_SITE {
-        return call_other_site(cluster, &SiteCall::History(timeline), SHORT_QUERY_TIMEOUT).await.map_err(|it| it.message);
+        return call_other_site(cluster, &SiteCall::History(timeline), SHORT_QUERY_TIMEOUT)
+            .await
+            .map_err(|it| it.message);
     }
     let request = PeerRequest::TimelineHistory { timeline };
     match cluster.network.peers.call(node, MemberProtocol::Raft, request, SHORT_QUERY_TIMEOUT).await {

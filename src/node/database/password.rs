@@ -223,7 +223,9 @@ impl AppPasswordSync {
 
     /// Returns the application's password, as the store has it.
     pub(crate) fn current_password(&self) -> Result<Password, TlsError> {
-        Ok(self.stored_application_password()?.unwrap_or_else(|| derive_initial_password(&self.cluster.secret.current())))
+        Ok(self
+            .stored_application_password()?
+            .unwrap_or_else(|| derive_initial_password(&self.cluster.secret.current())))
     }
 
     /// Makes `password`, which the writing site has set in the database, the cluster's.

@@ -61,10 +61,19 @@ pub(crate) async fn shared_config(
 
 /// Writes the other site's password and CA to this node's files, and admits that site to PostgreSQL.
 pub(crate) async fn admit_other_site(cluster: &Cluster, database: &LocalDatabase) -> Result<(), ApiError> {
+    let _alone = cluster.site.admission.lock().await;
     let (pairing, secret) = require_pairing(cluster)?;
     let postgres = Arc::clone(&database.postgres);
     let admit = move |_: &_| other_site::admit(&postgres, &site_password(&secret), &pairing.other.ca);
     database.postgres.run_blocking(admit).await.map_err(internal_error)
+}
+
+async fn reject_other_site(cluster: &Cluster, database: &LocalDatabase) -> Result<(), ApiError> {
+    let _alone = cluster.site.admission.lock().await;
+    if site_of(&cluster.store.state()).is_some() {
+        return Ok(());
+    }
+    other_site::reject(&database.postgres, SHORT_QUERY_TIMEOUT).await.map_err(internal_error)
 }
 
 /// Admits the other site while the cluster is paired, and rejects it otherwise. Runs until the node stops.
@@ -75,7 +84,7 @@ pub(crate) async fn maintain_admission(cluster: Arc<Cluster>, database: Arc<Loca
         let current = goal(&cluster.store.state());
         let applied = match current {
             Some(_) => admit_other_site(&cluster, &database).await,
-            None => other_site::reject(&database.postgres, SHORT_QUERY_TIMEOUT).await.map_err(internal_error),
+            None => reject_other_site(&cluster, &database).await,
         };
         if let Err(error) = applied {
             tracing::warn!(%error, "could not update the other site's access to PostgreSQL, retrying");
@@ -88,7 +97,11 @@ pub(crate) async fn maintain_admission(cluster: Arc<Cluster>, database: Arc<Loca
 
 /// At the following site, tracks the newest replayed commit, and on the receiver applies the writer's configuration.
 /// Runs until the node stops.
-pub(crate) async fn follow_writer(cluster: Arc<Cluster>, database: Arc<LocalDatabase>, passwords: Arc<AppPasswordSync>) {
+pub(crate) async fn follow_writer(
+    cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
+    passwords: Arc<AppPasswordSync>,
+) {
     let mut records = cluster.store.records();
     let mut contacts = cluster.site.subscribe();
     loop {

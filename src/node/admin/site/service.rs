@@ -93,7 +93,9 @@ impl SiteService {
         }
 
         match call {
-            SiteCall::State { known, must_confirm } => to_json(self.wait_for_news(known.as_deref(), must_confirm).await),
+            SiteCall::State { known, must_confirm } => {
+                to_json(self.wait_for_news(known.as_deref(), must_confirm).await)
+            }
             SiteCall::History(timeline) => to_json(self.history_file(timeline)),
             SiteCall::Checkpoint => to_json(self.database.checkpoint().await.map_err(failure)),
             SiteCall::Requirements => {
@@ -148,7 +150,9 @@ impl SiteService {
             site: describe_own_site(&state),
             node: member_name(me, &state),
             is_lease_holder,
-            has_quorum: majority_of_every(&assignment.voter_sets, |node| cluster.current_heartbeat_report(node).is_some()),
+            has_quorum: majority_of_every(&assignment.voter_sets, |node| {
+                cluster.current_heartbeat_report(node).is_some()
+            }),
             receives: site.receives,
             config_version: config_version(&state),
             not_followed: cluster.site.not_followed(&state),
@@ -161,7 +165,8 @@ impl SiteService {
     fn history_file(&self, timeline: Timeline) -> Result<String, ApiError> {
         let is_current = self.own_state()?.report.source.is_some_and(|end| end.timeline == timeline);
         let file = self.database.read_timeline_history_file(timeline).map_err(failure)?.filter(|_| is_current);
-        let file = file.ok_or_else(|| refusal_error(format!("the other site does not write timeline {timeline} now")))?;
+        let file =
+            file.ok_or_else(|| refusal_error(format!("the other site does not write timeline {timeline} now")))?;
         Ok(String::from_utf8_lossy(&file).into_owned())
     }
 
@@ -176,8 +181,11 @@ impl SiteService {
 
     async fn pair(&self, request: PairingRequest) -> Result<PairingResponse, ApiError> {
         let cluster = &self.cluster;
-        let verified = request.token.verify(cluster.store.state().tokens.values().map(AsRef::as_ref), wall_now()).cloned();
-        verified.map_err(|_| refusal_error("the token is wrong or has expired; `hasup token create` there makes a new one"))?;
+        let verified =
+            request.token.verify(cluster.store.state().tokens.values().map(AsRef::as_ref), wall_now()).cloned();
+        verified.map_err(|_| {
+            refusal_error("the token is wrong or has expired; `hasup token create` there makes a new one")
+        })?;
         if !cluster.local_node.has_database {
             return Err(refusal_error("it has no database"));
         }
@@ -202,7 +210,9 @@ impl SiteService {
 
         // Neither the role nor the record has any effect until the assignment has a site.
         let secret = ClusterSecret::generate().map_err(failure)?;
-        other_site::create_role(&self.database.postgres, &site_password(&secret), ROLE_TIMEOUT).await.map_err(failure)?;
+        other_site::create_role(&self.database.postgres, &site_password(&secret), ROLE_TIMEOUT)
+            .await
+            .map_err(failure)?;
         let fact = format!("the cluster {} asked to follow, with the token {}", request.site.name, request.token.id());
         let pairing = Pairing::new(&secret, &cluster.secret.current(), request.site).map_err(failure)?;
         cluster.update_record(|_| Ok(Some(pairing.clone())), None).await?;
@@ -230,7 +240,10 @@ fn paired_assignment(state: &ReplicatedState, current: &Assignment) -> Result<As
         "its PostgreSQL uses an operator's certificates, which a second site does not support".to_owned()
     } else if let Some(operation) = running_operations(state).first() {
         format!("it is busy: {operation}")
-    } else if !current.opened || current.site_phase().is_some_and(|phase| phase != SitePhase::Writing) || current.receives() {
+    } else if !current.opened
+        || current.site_phase().is_some_and(|phase| phase != SitePhase::Writing)
+        || current.receives()
+    {
         "it has no established primary now".to_owned()
     } else {
         return Ok(current.with_site(Site::first(current.timeline)));

@@ -35,7 +35,11 @@ impl Pairing {
     ///
     /// # Errors
     /// Fails if the operating system provides no random numbers.
-    pub fn new(secret: &ClusterSecret, cluster_secret: &ClusterSecret, other: SiteDescription) -> Result<Self, TlsError> {
+    pub fn new(
+        secret: &ClusterSecret,
+        cluster_secret: &ClusterSecret,
+        other: SiteDescription,
+    ) -> Result<Self, TlsError> {
         let sealed = cluster_secret.encrypt(secret.to_text().as_bytes(), ENCRYPTION_CONTEXT)?;
         Ok(Self { sealed_secret: STANDARD.encode(sealed), other, has_responded: false })
     }
