@@ -69,7 +69,7 @@ impl TestNetwork {
     /// Moves this thread, and the threads and processes that it starts, to the bridge, where they reach all machines.
     pub(crate) fn enter(&self) {
         let (switch, host) = (&self.names[0], self.host(254));
-        run_shell(&format!("ip -n {switch} addr add {host}/24 dev br0"));
+        run_shell(&format!("ip -n {switch} addr add {host}/24 dev br0; ip -n {switch} link set lo up"));
         setns(fs::File::open(format!("/run/netns/{switch}")).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
     }
 

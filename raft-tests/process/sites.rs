@@ -292,6 +292,7 @@ fn settings_access_rules_and_passwords_follow_the_writing_site() {
     let prepare = |east: &TestNode| {
         east.json(&["postgres", "set", "shared_preload_libraries=pg_stat_statements", "max_connections=230"]);
         east.json(&["postgres", "restart"]);
+        east.json(&["switchover", "n1"]);
         east.sql("create extension pg_stat_statements; create role guest login password 'secret'");
         let file = east.folder.path().join("roles.toml");
         fs::write(&file, "[databases.shop]\n").unwrap();
@@ -424,6 +425,7 @@ fn unpaired_site_is_locked_out_and_another_can_follow() {
     east.json(&["site", "unpair", "--yes"]);
     wait_for_result(east, HAS_OTHER_SITE, "f");
     wait_for_result(east, slots, "0");
+    wait_for_result(east, "select count(*) from pg_roles where rolname = 'hasup_site'", "0");
     assert!(commits(east, 1));
     wait_for_check(east, "no problem", |check| check.code == Some(0));
     wait_for_check(west, "the end of the stream", |check| check.code != Some(0));
@@ -544,4 +546,55 @@ fn backups_continue_at_the_site_that_writes_and_earlier_times_stay_restorable() 
         ranges.as_array().unwrap().iter().any(is_within)
     };
     assert_eq!([first, second, third].map(covers), [true, false, true], "{ranges}");
+}
+
+#[test]
+#[ignore = "full"]
+fn clone_of_either_site_never_writes() {
+    let _slot = acquire_test_slot();
+    let Some(mut pair) = Pair::start("clone_of_either_site_never_writes", 180, [1, 1], |_| ()) else { return };
+    let mut clones = Vec::new();
+    for (node, machine) in [(&mut pair.west[0], 3), (&mut pair.east[0], 4)] {
+        node.stop();
+        let mut clone = node.clone_machine(1);
+        pair.network.attach_beside_others(&mut clone, machine, 10 * machine);
+        node.run();
+        clones.push(clone);
+    }
+    find_active(&pair.east);
+    pair.wait_until_ok();
+    for clone in &mut clones {
+        clone.run();
+        wait_for_site(clone, "the suspicion", |site| site["other"]["error"].to_string().contains("may be a clone"));
+    }
+    assert_ne!(clones[0].hasup(&["site", "switchover"]).code, Some(0));
+
+    // The real east site asks for a confirmation, and then makes an offer.
+    pair.east[0].stop();
+    pair.east[0].run();
+    let writer = Writer::start(&pair.west[0], &[]);
+    switch_over(&pair.west[0], &pair.east, &pair.west, &writer);
+    pair.wait_for_rows(&writer.stop().rows);
+    for clone in &clones {
+        wait_for_result(clone, "select pg_is_in_recovery()", "t");
+    }
+}
+
+#[test]
+#[ignore = "full"]
+fn replication_slot_that_stays_behind_is_reported() {
+    let _slot = acquire_test_slot();
+    let prepare = |east: &TestNode| drop(east.sql("select pg_create_physical_replication_slot('audit', true)"));
+    let Some(pair) = Pair::start("replication_slot_that_stays_behind_is_reported", 181, [1, 1], prepare) else {
+        return;
+    };
+    let (east, west) = (&pair.east[0], &pair.west[0]);
+    wait_for_site(west, "the slot", |site| site["not_followed"][0] == "replication slots");
+
+    let switched = west.hasup(&["site", "switchover"]);
+    assert!(switched.code == Some(0) && switched.err.contains("replication slots"), "{switched:?}");
+    let advice = "select pg_drop_replication_slot('audit')";
+    wait_for_check(east, "the slot", |check| check.out.contains(advice));
+    east.sql(advice);
+    pair.wait_until_ok();
 }

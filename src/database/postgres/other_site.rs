@@ -59,6 +59,10 @@ pub async fn reject(postgres: &Postgres, limit: Duration) -> Result<(), PgError>
         // The postmaster reloads its rules before it accepts this connection, so no later login of the site succeeds.
         let sql = format!("select pg_terminate_backend(pid) from pg_stat_activity where usename = '{SITE_ROLE}'");
         postgres.run_sql("end the sessions of the other site", &sql, limit).await?;
+        // A server without hasup's rules, such as a copy that was restored by hand, would admit the role.
+        let sql =
+            format!("do $$ begin if not pg_is_in_recovery() then drop role if exists {SITE_ROLE}; end if; end $$");
+        postgres.run_sql("drop the role of the other site", &sql, limit).await?;
     }
     remove_file(&layout.site_ca_file())?;
     postgres.update_servers_ca_file()

@@ -104,7 +104,7 @@ impl PeerDispatcher {
             pool: Arc::clone(&links.pool),
             roles: Arc::clone(&links.roles),
             restarter: Arc::clone(restarter),
-            site: SiteService::new(cluster, &database.local, &database.app_password, &links.root, backup),
+            site: SiteService::new(cluster, &database.local, &database.app_password, backup),
         }
     }
 

@@ -14,8 +14,10 @@ use hasup_api::status::duration_millis;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, WalPosition};
 use hasup_ha::record::{DecisionExplanation, EventKind};
+use hasup_ha::site::REPORT_MAX_AGE;
 use hasup_ha::site::reaction::SiteChange;
 use hasup_ha::site::{LeaseSighting, OtherSite, Site, SitePhase};
+use hasup_net::peer::DaemonRunId;
 use hasup_net::tls::ClusterSecret;
 use hasup_store::tables::kv::RESERVED_PREFIX;
 use hasup_store::tables::{Command, ReplicatedState};
@@ -52,6 +54,7 @@ pub(crate) struct LocalFacts {
     pub(crate) newest_commit_ms: Option<u64>,
     pub(crate) applied_config: Option<u64>,
     pub(crate) has_mirrored_files: bool,
+    pub(crate) has_user_slots: bool,
     pub(crate) has_backups: bool,
 }
 
@@ -84,6 +87,8 @@ pub(crate) struct SiteLink {
     contact: watch::Sender<Option<Contact>>,
     /// Why the latest attempt to reach the other site has failed.
     error: Mutex<Option<String>>,
+    /// The daemon that has sent the latest response, and when. That response may have been discarded.
+    heard: Mutex<Option<(DaemonRunId, BootTime)>>,
     marks: Mutex<LagMarks>,
     pub(crate) local: Mutex<LocalFacts>,
     pub(crate) lease_sighting: Mutex<LeaseSighting>,
@@ -98,6 +103,7 @@ impl SiteLink {
             started_at: boot_now(),
             contact: watch::Sender::new(None),
             error: Mutex::default(),
+            heard: Mutex::default(),
             marks: Mutex::default(),
             local: Mutex::default(),
             admission: tokio::sync::Mutex::default(),
@@ -130,6 +136,11 @@ impl SiteLink {
     pub(crate) fn other_hosts(&self, state: &ReplicatedState) -> Vec<(String, u16)> {
         let nodes = pairing_of(state).ok().flatten().map(|pairing| pairing.other.nodes).unwrap_or_default();
         nodes.into_iter().map(|node| (node.postgres_host, node.postgres_port)).collect()
+    }
+
+    /// Returns the other site's daemon that responds to this node now.
+    pub(crate) fn heard_run(&self) -> Option<DaemonRunId> {
+        self.heard.lock().filter(|(_, at)| boot_now().since(*at) <= REPORT_MAX_AGE).map(|(run, _)| run)
     }
 
     fn record_response(&self, state: SiteState) {
@@ -244,10 +255,12 @@ impl SiteLink {
     /// Returns what this cluster has that the other site does not get.
     pub(crate) fn not_followed(&self, state: &ReplicatedState) -> Vec<String> {
         let has_keys = state.table.list(b"").any(|(key, _)| !key.starts_with(RESERVED_PREFIX));
+        let LocalFacts { has_mirrored_files, has_user_slots, .. } = *self.local.lock();
         let kinds = [
             (has_keys, "keys"),
             (!state.catalog.services.is_empty(), "Consul's catalog"),
-            (self.local.lock().has_mirrored_files, "mirrored files"),
+            (has_mirrored_files, "mirrored files"),
+            (has_user_slots, "replication slots"),
         ];
         kinds.into_iter().filter(|(is_used, _)| *is_used).map(|(_, name)| name.to_owned()).collect()
     }

@@ -86,7 +86,7 @@ pub(crate) struct StepExecutor {
     app_password: Arc<AppPasswordSync>,
     user_slots: Arc<UserSlotSync>,
     minority_writes: Arc<MinorityWrites>,
-    root: RootClient,
+    pub(super) root: RootClient,
     pool: Arc<ConnectionPool>,
     rebuilder: Arc<DatabaseRebuilder>,
     pub(crate) service_role: ServiceRole,

@@ -7,12 +7,20 @@ use hasup_ha::quorum::majority_of;
 use hasup_ha::record::Assignment;
 use hasup_ha::site::source_position;
 use hasup_ha::view::NodeView;
+use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
 
+use crate::backup::records::BackupSettings;
 use crate::cluster::{Cluster, member_name};
 
 /// Records what this round has found for the link to the other site.
-pub(super) fn record_round(cluster: &Cluster, state: &ReplicatedState, view: &NodeView, plan: &NodePlan) {
+pub(super) fn record_round(
+    cluster: &Cluster,
+    root: &RootClient,
+    state: &ReplicatedState,
+    view: &NodeView,
+    plan: &NodePlan,
+) {
     cluster.site.lease_sighting.lock().observe(view);
     let Some(assignment) = view.record.as_ref().map(|record| &record.assignment) else { return };
     let Some(site) = assignment.site.as_deref() else { return };
@@ -44,6 +52,8 @@ pub(super) fn record_round(cluster: &Cluster, state: &ReplicatedState, view: &No
     // If the receiver is lost, the standby with the most WAL continues.
     local.needs_wal_from = positions.get(1).or(positions.first()).copied().filter(|_| site.follows_writer());
     local.obstacle = obstacle;
+    local.has_backups = matches!(BackupSettings::enabled_in(state), Ok(Some(_)));
+    local.has_mirrored_files = root.status().is_some_and(|status| !status.files.is_empty());
 }
 
 /// Returns why the nodes of this site, which follows, could not take over and accept writes.

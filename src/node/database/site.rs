@@ -164,10 +164,12 @@ async fn apply_writers_config(cluster: &Cluster, passwords: &AppPasswordSync) ->
         let restore = crate::cluster::operations::latest_restore(&state)?.map_or(0, |restore| restore.id);
         cluster.update_record(|_| Ok(Some(RolesRecord { restore, ..roles.clone() })), None).await?;
     }
-    passwords.adopt_password(Zeroizing::new(config.application_password)).await.map_err(internal_error)?;
+    let password = Zeroizing::new(config.application_password);
+    passwords.adopt_password(password.clone()).await.map_err(internal_error)?;
 
     // A compare-and-set may have lost against another write.
-    if *cluster.store.read().await?.postgres.value == wanted {
+    let has_settings = *cluster.store.read().await?.postgres.value == wanted;
+    if has_settings && passwords.current_password().is_ok_and(|current| current == password) {
         cluster.site.local.lock().applied_config = Some(config.version);
     }
     Ok(())

@@ -35,6 +35,7 @@ use super::slot_incidents::{LostSlot, SlotIncidents};
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT};
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::problem_source::{LastCheck, Observation, ProblemSource};
+use crate::cluster::site::is_following;
 use crate::cluster::{Cluster, member_name};
 
 /// Interval between synchronizations of user slots. Standbys synchronize once more before a switchover.
@@ -125,6 +126,7 @@ impl UserSlotSync {
     /// Keeps the warnings of the active node's `report`, which was requested at `requested_at`.
     fn record_report(&self, report: &UserSlotsReport, requested_at: BootTime) {
         *self.warnings.lock() = report.problems();
+        self.cluster.site.local.lock().has_user_slots = !report.slots.is_empty();
         let has_logical_slot = report.slots.iter().any(|slot| slot.logical.is_some());
         self.has_reported_logical_slot.store(has_logical_slot, Ordering::Relaxed);
 
@@ -217,6 +219,9 @@ impl UserSlotSync {
                 .map_err(|error| format_error_chain(&error));
         }
         let state = self.cluster.store.state();
+        if is_following(&state) {
+            return self.report_slots_at_following_site(began).await.map_err(|error| format_error_chain(&error));
+        }
         let active = state.assignment.as_ref().and_then(|record| state.members.get(&record.value.node));
         let Some(active) =
             active.filter(|active| active.id != self.cluster.local_node.me && active.supports(Gate::UserSlots))
@@ -248,6 +253,32 @@ impl UserSlotSync {
             logical_sync::set_feedback(postgres, copies).map_err(|error| format_error_chain(&error))?;
             logical_sync::set_enabled(postgres, copies && has_stream).map_err(|error| format_error_chain(&error))?;
         }
+        Ok(())
+    }
+
+    /// Warns of the slots that a node still has from the time when its site wrote. They are not dropped, as a consumer can
+    /// continue from one if the writes return in time.
+    async fn report_slots_at_following_site(&self, began: BootTime) -> Result<(), PgError> {
+        let postgres = &self.database.postgres;
+        self.syncs_logical_slots.store(false, Ordering::Relaxed);
+        logical_sync::set_enabled(postgres, false)?;
+        logical_sync::set_feedback(postgres, false)?;
+
+        let node = &self.cluster.local_node.name;
+        let warning = |slot: &UserSlot| {
+            let name = &slot.name;
+            let message = format!(
+                "the replication slot {name} is unused, and keeps WAL on {node}. Slots do not follow the writes to the \
+                 other site, so its consumer needs a new one there. Run `select pg_drop_replication_slot('{name}')` on \
+                 {node}"
+            );
+            let mut problem = Problem::new(ProblemCode::ReplicationSlot, message).on_node(node);
+            problem.subject.name = Some(name.clone());
+            problem
+        };
+        let here = slots::user::list(postgres, SHORT_QUERY_TIMEOUT).await?;
+        *self.warnings.lock() = here.slots.iter().filter(|slot| !slot.is_used && !slot.is_lost).map(warning).collect();
+        self.last_check.record_at(began);
         Ok(())
     }
 

@@ -13,19 +13,17 @@ use hasup_ha::site::{Site, SitePhase};
 use hasup_net::peer::site::OpenedRequest;
 use hasup_net::tls::ClusterSecret;
 use hasup_postgres::other_site;
-use hasup_services::RootClient;
 use hasup_store::tables::{ReplicatedState, releases};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::{begin_handover, change_assignment};
 use crate::backup::BackupParts;
-use crate::backup::records::BackupSettings;
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::operations::registry::running_operations;
 use crate::cluster::site::messages::{Pairing, PairingGrant, PairingRequest, PairingResponse, SiteCall, SiteState};
 use crate::cluster::site::poll::STATE_HOLD_TIME;
-use crate::cluster::site::{describe_own_site, not_paired_error, pairing_of, require_pairing, site_of};
+use crate::cluster::site::{LocalFacts, describe_own_site, not_paired_error, pairing_of, require_pairing, site_of};
 use crate::cluster::{Cluster, member_name};
 use crate::database::LocalDatabase;
 use crate::database::password::AppPasswordSync;
@@ -40,7 +38,6 @@ pub(crate) struct SiteService {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
     passwords: Arc<AppPasswordSync>,
-    root: RootClient,
     backup: Arc<BackupParts>,
     /// Held while a request to pair is handled, so that the role and the record get the same secret.
     pairing: tokio::sync::Mutex<()>,
@@ -59,14 +56,12 @@ impl SiteService {
         cluster: &Arc<Cluster>,
         database: &Arc<LocalDatabase>,
         passwords: &Arc<AppPasswordSync>,
-        root: &RootClient,
         backup: &Arc<BackupParts>,
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
             passwords: Arc::clone(passwords),
-            root: root.clone(),
             backup: Arc::clone(backup),
             pairing: tokio::sync::Mutex::default(),
         }
@@ -111,7 +106,8 @@ impl SiteService {
         let essence = |state: &SiteState| {
             let report = hasup_ha::site::SiteReport { source: None, ..state.report };
             let progress = state.progress.as_ref().map(|it| (it.applied_config, it.obstacle.clone()));
-            (report, state.report.source.map(|end| end.timeline), state.is_lease_holder, state.config_version, progress)
+            let timeline = state.report.source.map(|end| end.timeline);
+            (report, timeline, state.is_lease_holder, state.hears, state.config_version, progress)
         };
         let deadline = Instant::now() + STATE_HOLD_TIME;
         // The control loop runs a round after each change of the store or the role.
@@ -136,19 +132,16 @@ impl SiteService {
         let has_lease = cluster.heartbeats.view().lease.is_some_and(|(_, end)| end > boot_now());
         let is_lease_holder = assignment.node == me && has_lease;
 
-        let has_backups = matches!(BackupSettings::enabled_in(&state), Ok(Some(_)));
-        let source = {
-            let mut local = cluster.site.local.lock();
-            local.has_backups = has_backups;
-            local.has_mirrored_files = self.root.status().is_some_and(|status| !status.files.is_empty());
-            // The control loop may not have seen the latest assignment yet.
-            local.source.filter(|end| assignment.node == me && end.timeline == assignment.timeline)
-        };
+        let LocalFacts { source, has_backups, .. } = *cluster.site.local.lock();
+        // The control loop may not have seen the latest assignment yet.
+        let source = source.filter(|end| assignment.node == me && end.timeline == assignment.timeline);
         let is_source = site.phase != SitePhase::Following && site.phase != SitePhase::Conflict;
         Ok(SiteState {
             report: site.report(source.filter(|_| is_source)),
             site: describe_own_site(&state),
             node: member_name(me, &state),
+            run: cluster.local_node.start,
+            hears: cluster.site.heard_run(),
             is_lease_holder,
             has_quorum: majority_of_every(&assignment.voter_sets, |node| {
                 cluster.current_heartbeat_report(node).is_some()
@@ -210,6 +203,8 @@ impl SiteService {
 
         // Neither the role nor the record has any effect until the assignment has a site.
         let secret = ClusterSecret::generate().map_err(failure)?;
+        // The end of a former pairing must not drop the new role.
+        let admission = cluster.site.admission.lock().await;
         other_site::create_role(&self.database.postgres, &site_password(&secret), ROLE_TIMEOUT)
             .await
             .map_err(failure)?;
@@ -217,6 +212,7 @@ impl SiteService {
         let pairing = Pairing::new(&secret, &cluster.secret.current(), request.site).map_err(failure)?;
         cluster.update_record(|_| Ok(Some(pairing.clone())), None).await?;
         change_assignment(cluster, &fact, "this cluster gets a second site", paired_assignment).await?;
+        drop(admission);
         admit_other_site(cluster, &self.database).await?;
 
         let state = cluster.store.state();

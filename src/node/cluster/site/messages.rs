@@ -1,7 +1,7 @@
 //! The stored record of a pairing, and the messages between the two sites. All are JSON, and may gain fields.
 //!
-//! A node learns the other site's state only from responses, which come from the addresses that it has recorded. A
-//! request changes no state, so a clone of a site cannot pass for that site.
+//! A node learns the other site's state only from responses, which come from the addresses that it has recorded, so a
+//! clone of a site cannot pass for that site. The clone itself learns from [`SiteState::hears`] that it is not meant.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,6 +9,7 @@ use hasup_base::config::ClusterPostgresConfig;
 use hasup_base::types::{Timeline, WalPosition};
 use hasup_ha::record::{Member, StoredRecord};
 use hasup_ha::site::SiteReport;
+use hasup_net::peer::DaemonRunId;
 use hasup_net::peer::join::TokenProof;
 use hasup_net::tls::{ClusterSecret, SecretKeyring, TlsError};
 use serde::{Deserialize, Serialize};
@@ -89,6 +90,10 @@ pub struct SiteState {
     pub site: SiteDescription,
     /// The responding node.
     pub(crate) node: String,
+    /// That node's daemon.
+    pub(crate) run: DaemonRunId,
+    /// The daemon at the asking site from which that node has a fresh response.
+    pub(crate) hears: Option<DaemonRunId>,
     /// Whether that node is the assigned one and has the lease, so that its state is current.
     pub(crate) is_lease_holder: bool,
     /// Whether that node reaches a majority of its site's voters.

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_api::error::{ApiError, ErrorCode};
+use hasup_base::sys::clock::boot_now;
+use hasup_base::types::NodeId;
 use hasup_ha::site::SitePhase;
+use hasup_net::peer::DaemonRunId;
 use hasup_net::peer::site::SiteConnection;
 use hasup_net::tls::ClusterSecret;
 use serde::de::DeserializeOwned;
@@ -157,7 +160,11 @@ async fn poll_one_node(cluster: &Arc<Cluster>, pairing: &Pairing, secret: &Clust
         if pairing_of(&cluster.store.state())?.is_none_or(|current| current.other.id != state.site.id) {
             return Ok(());
         }
-        record(cluster, state.clone());
+        *cluster.site.heard.lock() = Some((state.run, boot_now()));
+        match require_meant_for_this_site(cluster, &state) {
+            Ok(()) => record(cluster, state.clone()),
+            Err(why) => *cluster.site.error.lock() = Some(why.to_owned()),
+        }
         if !state.is_lease_holder && !std::mem::take(&mut is_first) {
             return Ok(());
         }
@@ -167,6 +174,28 @@ async fn poll_one_node(cluster: &Arc<Cluster>, pairing: &Pairing, secret: &Clust
             // Another node may respond.
             Err(_) => return Ok(()),
         };
+    }
+}
+
+/// Fails if `state` may be meant for another copy of this cluster. A clone that took an offer or a confirmation for its
+/// own would become a second writer.
+fn require_meant_for_this_site(cluster: &Cluster, state: &SiteState) -> Result<(), &'static str> {
+    let own = cluster.store.state();
+    // A later term never makes a site write, and must always stop it.
+    let Some(site) = site_of(&own).filter(|site| state.report.term <= site.term) else { return Ok(()) };
+    let is_own = |run: DaemonRunId| {
+        let runs_there = |node: &NodeId| cluster.heartbeats.daemon_of(*node) == Some((run.boot, run.incarnation));
+        run == cluster.local_node.start || own.members.keys().any(runs_there)
+    };
+    let may_start_writing = matches!(state.report.phase, SitePhase::Resigned { .. })
+        || matches!(site.phase, SitePhase::Resigned { .. } | SitePhase::Asking);
+
+    match state.hears {
+        Some(run) if !is_own(run) => {
+            Err("it is in contact with another copy of this cluster, so this one may be a clone")
+        }
+        None if may_start_writing => Err("it cannot reach this site at the addresses that it knows"),
+        Some(_) | None => Ok(()),
     }
 }
 

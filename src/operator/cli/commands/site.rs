@@ -141,7 +141,12 @@ fn confirm(command: &SiteCommand, site: &SiteStatus, out: OutputWriter) -> Resul
     // With `--json`, a program reads an error from standard error.
     let warn = |text: &str| if out.is_json() { Ok(()) } else { print_escaped_to_stderr(text) };
     match *command {
-        SiteCommand::Switchover => Ok(SiteRequest::Switchover),
+        SiteCommand::Switchover => {
+            if !site.not_followed.is_empty() {
+                warn(&format!("The site that takes over does not get: {}.", site.not_followed.join(", ")))?;
+            }
+            Ok(SiteRequest::Switchover)
+        }
         SiteCommand::Promote { accept_loss } => {
             let consequences = describe_promotion(site, duration_millis(wall_now()));
             if !accept_loss {
@@ -247,7 +252,7 @@ fn describe_promotion(site: &SiteStatus, now_ms: u64) -> String {
 }
 
 fn describe_not_followed(site: &SiteStatus) -> String {
-    let rule = "Keys, Consul's catalog and mirrored files do not follow";
+    let rule = "Keys, Consul's catalog, mirrored files, replication slots and backup targets do not follow";
     match site.not_followed.as_slice() {
         [] => format!("{rule}."),
         present => format!("{rule}. Of these, {} has: {}.", site.other.name, present.join(", ")),
