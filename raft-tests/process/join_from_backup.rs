@@ -22,7 +22,7 @@ fn base_backups_sent_by(node: &TestNode) -> usize {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn large_database_is_joined_from_the_backups_or_else_from_the_active_node() {
     if let Some(why) = backup_skip_reason() {
         return skip("large_database_is_joined_from_the_backups_or_else_from_the_active_node", &why);

@@ -164,7 +164,7 @@ fn wait_for_role(node: &TestNode, role: &str) -> Value {
 /// Returns the index of the node that streams from the other site, once hasup and PostgreSQL agree on it.
 #[track_caller]
 fn find_receiver(nodes: &[TestNode], asked: usize) -> usize {
-    let streams = "select conninfo like '%user=hasup_site%' and status = 'streaming' from pg_stat_wal_receiver";
+    let streams = "select conninfo like '%hasup_site%' and status = 'streaming' from pg_stat_wal_receiver";
     wait_until(TIMEOUT, || {
         let site = wait_for_role(&nodes[asked], "following");
         let named = nodes.iter().position(|node| site["receiver"] == node.name.as_str());
@@ -235,6 +235,9 @@ fn writes_move_to_the_other_site_and_a_lost_site_returns() {
     let (east, west) = (&pair.east[0], &pair.west[0]);
     let copies = pair.copies();
     assert_eq!([east, west].map(claims_to_be_primary), [true, false]);
+
+    assert_eq!(west.hasup(&["kv", "get", "hasup/next_master"]).out.trim(), "");
+    assert_eq!(west.json(&["site"])["not_followed"], serde_json::json!([]));
 
     // The string of either site reaches both.
     let writer = Writer::start(west, &[]);
@@ -454,13 +457,14 @@ fn site_that_has_missed_too_much_wal_neither_blocks_the_writer_nor_claims_to_be_
     pair.west[0].stop();
     let east = &pair.east[0];
     let first_segment = east.sql("select pg_walfile_name(pg_current_wal_lsn())");
-    // hasup keeps at least 64 segments.
-    for id in 1..=70 {
-        assert!(commits(east, id));
-        east.sql("select pg_switch_wal()");
-    }
-    east.sql("checkpoint");
-    assert!(!east.data_dir().join("pgdata/pg_wal").join(first_segment).exists());
+    // hasup keeps at least a gigabyte of WAL.
+    let switches = "do $$ begin for i in 1..40 loop perform pg_logical_emit_message(false, '', ''), pg_switch_wal(); end loop; end $$";
+    wait_until(TIMEOUT, || {
+        east.sql(switches);
+        east.sql("checkpoint");
+        require!(!east.data_dir().join("pgdata/pg_wal").join(&first_segment).exists(), "the WAL is still kept")
+    });
+    assert!(commits(east, 70));
 
     pair.west[0].run();
     wait_until(TIMEOUT, || {
@@ -596,5 +600,28 @@ fn replication_slot_that_stays_behind_is_reported() {
     let advice = "select pg_drop_replication_slot('audit')";
     wait_for_check(east, "the slot", |check| check.out.contains(advice));
     east.sql(advice);
+    pair.wait_until_ok();
+}
+
+#[test]
+#[ignore = "full"]
+fn pool_runs_at_the_site_that_writes() {
+    let _slot = acquire_test_slot();
+    let enable = ["pool", "enable", "--network", "--force"];
+    let Some(pair) = Pair::start("pool_runs_at_the_site_that_writes", 182, [1, 1], |east| drop(east.json(&enable)))
+    else {
+        return;
+    };
+    let (east, west) = (&pair.east[0], &pair.west[0]);
+    west.hasup(&enable).assert_fails(3, &["only while the site writes"]);
+
+    west.json(&["site", "switchover"]);
+    west.json(&enable);
+    let mut rows = Writer::start(west, &["--pool"]).stop().rows;
+    pair.wait_until_ok();
+
+    east.json(&["site", "switchover"]);
+    rows.append(&mut Writer::start(east, &["--pool"]).stop().rows);
+    pair.wait_for_rows(&rows);
     pair.wait_until_ok();
 }

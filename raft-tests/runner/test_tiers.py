@@ -26,6 +26,7 @@ FURTHER_CASES = {
     "process/declared_health.rs": "process/declared.rs",
     "process/epoch_probe.rs": "process/recover.rs",
     "process/files_full_disk.rs": "process/files.rs",
+    "process/join_from_backup.rs": "process/backup.rs",
     "process/kept_database.rs": "process/salvage.rs",
     "process/major_upgrade_backup.rs": "process/major_upgrade.rs",
     "process/manual_promotion.rs": "process/rewind.rs",

@@ -30,6 +30,7 @@ use crate::cluster::notice::PeerNotice;
 use crate::cluster::operations::InPlaceRestore;
 use crate::cluster::operations::Orders;
 use crate::cluster::receivers::{DeliveryFailures, Receivers};
+use crate::cluster::site::messages::{Pairing, SiteCall, SiteState};
 use crate::control::held_role::HeldActiveRole;
 use crate::database::collation_comparison::CollationFinding;
 use crate::database::copy_source::NamedSources;
@@ -118,6 +119,9 @@ fn formats_are_unchanged() {
         .json::<UnreplicatedWrites>("unreplicated writes")
         .json::<AliveMarker>("alive marker")
         .json::<UpdateRecord>("update lock")
+        .json::<Pairing>("pairing")
+        .json::<SiteCall>("site call")
+        .json::<SiteState>("site state")
         .json::<hasup_ha::zones::Zones>("zones")
         .json::<crate::cluster::replicas::FutureReplicas>("future replicas")
         .json::<PoolSettings>("pool settings")

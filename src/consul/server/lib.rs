@@ -523,6 +523,11 @@ impl Consul {
             || view::has_registered_service(&state)
     }
 
+    /// Returns whether a client has registered a service in the catalog.
+    pub fn has_registered_service(&self) -> bool {
+        view::has_registered_service(&self.store().state())
+    }
+
     /// Returns the name of the datacenter.
     pub fn datacenter(&self) -> &str {
         &self.settings().datacenter

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_store::tables::catalog::{CatalogName, CatalogRecord, Health, StoredCheck, StoredService};
 use hasup_store::tables::{ReplicatedState, TransactionStep};
@@ -126,8 +127,13 @@ pub(crate) fn follows_role(state: &ReplicatedState, name: &str) -> bool {
     is_managed_name(state, &canonical_service_name(state, name))
 }
 
+/// Returns the active node. A site that does not write has none.
+fn active_node(state: &ReplicatedState) -> Option<NodeId> {
+    state.assignment.as_ref().filter(|record| !record.receives()).map(|record| record.node)
+}
+
 fn role_tag(state: &ReplicatedState, node: &str) -> &'static str {
-    let active = state.assignment.as_ref().and_then(|record| state.members.get(&record.node));
+    let active = active_node(state).and_then(|node| state.members.get(&node));
     if active.is_some_and(|active| active.name.as_str() == node) { ACTIVE_TAG } else { STANDBY_TAG }
 }
 
@@ -274,8 +280,8 @@ pub(crate) fn service_names(state: &ReplicatedState) -> BTreeSet<CatalogName> {
 
 /// Derives the instances of the `postgresql` service from the data members and the assignment.
 fn postgres_instances(state: &ReplicatedState) -> impl Iterator<Item = ServiceView> {
-    let active = state.assignment.as_ref().map(|record| record.node);
-    let data = state.members.values().filter(move |member| active.is_some() && member.runs_postgres());
+    let active = active_node(state);
+    let data = state.members.values().filter(|member| state.assignment.is_some() && member.runs_postgres());
     data.filter(|member| state.catalog.nodes.contains_key(member.name.as_str())).map(move |member| {
         let tag = if Some(member.id) == active { PRIMARY_TAG } else { REPLICA_TAG };
         let index = state.catalog.indexes.role.max(1);

@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use hasup_base::gate::Gate;
-use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, NodeId, NodeName, Timeline, WalPosition};
+use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, Lsn, NodeId, NodeName, Timeline, WalPosition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -15,7 +15,7 @@ use super::event_details::EventDetails;
 use super::pause::Pause;
 use super::planned_switchover::PlannedSwitchover;
 use super::quorum::majority_of;
-use super::site::Site;
+use super::site::{Parity, Site, SitePhase};
 
 /// A type that the store keeps as a named record, in JSON. New fields need `#[serde(default)]`.
 pub trait StoredRecord: Serialize + DeserializeOwned {
@@ -157,6 +157,85 @@ impl Assignment {
     /// established. Without a database, no other node has run services under a lease since (L31).
     pub fn last_established_node(&self) -> NodeId {
         self.since_opened.first().map_or(self.node, |prior| prior.node)
+    }
+
+    /// Returns whether this assignment makes its node a receiver: it holds the lease and feeds the standbys, but is not
+    /// promoted.
+    pub fn receives(&self) -> bool {
+        self.site.as_ref().is_some_and(|site| site.receives)
+    }
+
+    pub fn site_phase(&self) -> Option<SitePhase> {
+        self.site.as_ref().map(|site| site.phase)
+    }
+
+    /// Returns the highest timeline that a standby may reach by streaming. The other site may start a new timeline
+    /// before this site learns of it.
+    pub fn timeline_limit(&self) -> Timeline {
+        if self.receives() { Timeline(u32::MAX) } else { self.timeline }
+    }
+
+    /// Returns whether WAL on `timeline` ranks by its position in a failover. A timeline that a forced promotion has
+    /// abandoned may have a higher number than the history that has replaced it.
+    pub fn counts_timeline(&self, timeline: Timeline) -> bool {
+        let Some(site) = &self.site else { return true };
+        if Parity::of(timeline.0.into()) == site.parity {
+            site.first_own_timeline.is_some_and(|first| timeline >= first)
+        } else {
+            // Streaming may have reached a later timeline than the assignment knows. This site has abandoned it only
+            // if it has since created one of its own.
+            let is_followed = site.receives && site.followed_term > 0 && timeline >= self.timeline;
+            timeline <= site.base_timeline || site.first_own_timeline.is_none() || is_followed
+        }
+    }
+
+    /// Returns the position by which WAL that ends at `position` ranks in a failover.
+    pub(crate) fn counted_position(&self, position: WalPosition) -> WalPosition {
+        if self.counts_timeline(position.timeline) {
+            position
+        } else {
+            WalPosition { timeline: Timeline(0), lsn: Lsn(0) }
+        }
+    }
+
+    /// Returns whether WAL that ends at `position` is too short for a promotion at this site.
+    pub fn lacks_required_wal(&self, position: WalPosition) -> bool {
+        self.site.as_ref().and_then(|site| site.required_wal).is_some_and(|required| position < required)
+    }
+
+    #[must_use]
+    pub fn with_site(&self, site: Site) -> Self {
+        Self { site: Some(Box::new(site)), ..self.clone() }
+    }
+
+    /// Returns the assignment that starts a site switchover, or `None` unless this site has an established primary.
+    pub fn handing_over(&self) -> Option<Self> {
+        let site = self.site.as_deref().filter(|site| site.phase == SitePhase::Writing && !site.receives)?;
+        self.opened.then(|| self.with_site(Site { phase: SitePhase::HandingOver, ..site.clone() }))
+    }
+
+    /// Returns the assignment with which this site writes by an operator's decision, with at least the WAL up to
+    /// `required_wal`. Returns `None` if the term is this site's and it has offered no later one.
+    pub fn promoted_by_force(&self, required_wal: Option<WalPosition>) -> Option<Self> {
+        let site = self.site.as_deref()?;
+        let term = match site.phase {
+            SitePhase::Resigned { .. } | SitePhase::Following | SitePhase::Conflict => {
+                site.parity.next_above(site.term.max(site.other_term).max(site.refused_term))
+            }
+            // The nodes that had the required WAL may be lost too.
+            SitePhase::Writing if site.required_wal.is_some() => {
+                return Some(self.with_site(Site { required_wal, ..site.clone() }));
+            }
+            SitePhase::Writing | SitePhase::HandingOver | SitePhase::Asking => return None,
+        };
+        let forced_over = Some(site.other_term);
+        Some(self.with_site(Site { term, phase: SitePhase::Writing, forced_over, required_wal, ..site.clone() }))
+    }
+
+    /// Returns the assignment with which a site that waits for the other's answer writes without it.
+    pub fn resumed(&self) -> Option<Self> {
+        let site = self.site.as_deref().filter(|site| site.phase == SitePhase::Asking)?;
+        Some(self.with_site(Site { phase: SitePhase::Writing, ..site.clone() }))
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use hasup_api::backup::BackupRequest;
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::major_upgrade::MajorUpgradeRequest;
+use hasup_api::pool::PoolRequest;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ActionResponse;
 use hasup_api::roles::RolesRequest;
@@ -62,6 +63,10 @@ pub(super) fn require_allowed(state: &ReplicatedState, request: &NodeRequest) ->
         ) if has_receiver(state) => Err(refusal_error(
             "This site does not write, so it neither makes backups nor restores into its database. Nothing was done. Run \
              the command at the writing site",
+        )),
+        NodeRequest::Pool(PoolRequest::Enable(_) | PoolRequest::Disable) if has_receiver(state) => Err(refusal_error(
+            "A site's pool runs only while the site writes, and this one does not. Nothing was changed. Run the command \
+             when it writes",
         )),
         _ => Ok(()),
     }

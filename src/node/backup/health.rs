@@ -88,8 +88,14 @@ impl BackupHealth {
         }
         warnings.extend(facts.downgrade_warnings(state));
         warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state, &settings)).flatten());
-        let (test, test_warning) = verify::status(&self.cluster, self.tests.get(state), &settings);
+        let (mut test, test_warning) = verify::status(&self.cluster, self.tests.get(state), &settings);
         warnings.extend(test_warning);
+        // A site that does not write makes no backups, and only needs to be able to.
+        let is_suspended = has_receiver(state);
+        if is_suspended {
+            warnings.retain(|it| matches!(it.code, ProblemCode::BackupNodeUnfit | ProblemCode::RecoveryKeyUnsaved));
+            test.is_overdue = false;
+        }
         let is_archiving = settings.is_enabled && facts.archive_warning().is_none();
         // Without a Raft leader, nothing could record that archiving has stopped.
         let is_known = !is_archiving || self.cluster.store.leader_contact().leader.is_some();
@@ -110,11 +116,11 @@ impl BackupHealth {
                 started_at: run.started_at_ms / 1000,
                 progress: self.runner.progress().filter(|_| run.node == self.cluster.local_node.name.as_str()),
             }),
-            next_backup_at: (settings.is_enabled && !has_receiver(state)).then_some(next_ms / 1000),
+            next_backup_at: (settings.is_enabled && !is_suspended).then_some(next_ms / 1000),
             answered: results.runs.answered,
             in_place_restore: super::in_place::status(state),
             archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),
-            is_archiving: (has_database && is_known).then_some(is_archiving),
+            is_archiving: (has_database && is_known && !is_suspended).then_some(is_archiving),
             restorable: catalog.map(restorable_ranges).unwrap_or_default(),
             listed_at: catalog.and_then(|catalog| catalog.listed_at_ms).map(|at_ms| at_ms / 1000),
             checksums_read_at: catalog.and_then(|catalog| catalog.checksums.read_at_ms).map(|at_ms| at_ms / 1000),

@@ -53,6 +53,7 @@ pub(crate) struct LocalFacts {
     pub(crate) obstacle: Option<String>,
     pub(crate) newest_commit_ms: Option<u64>,
     pub(crate) applied_config: Option<u64>,
+    pub(crate) has_services: bool,
     pub(crate) has_mirrored_files: bool,
     pub(crate) has_user_slots: bool,
     pub(crate) has_backups: bool,
@@ -255,10 +256,10 @@ impl SiteLink {
     /// Returns what this cluster has that the other site does not get.
     pub(crate) fn not_followed(&self, state: &ReplicatedState) -> Vec<String> {
         let has_keys = state.table.list(b"").any(|(key, _)| !key.starts_with(RESERVED_PREFIX));
-        let LocalFacts { has_mirrored_files, has_user_slots, .. } = *self.local.lock();
+        let LocalFacts { has_services, has_mirrored_files, has_user_slots, .. } = *self.local.lock();
         let kinds = [
             (has_keys, "keys"),
-            (!state.catalog.services.is_empty(), "Consul's catalog"),
+            (has_services, "Consul's catalog"),
             (has_mirrored_files, "mirrored files"),
             (has_user_slots, "replication slots"),
         ];

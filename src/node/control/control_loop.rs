@@ -344,7 +344,7 @@ impl ControlLoop {
         self.cluster.heartbeats.set_lease_intent(plan.lease_intent.clone());
         plan.cancel_revocation_if_promised(view.heartbeats.promise_end, self.cluster.heartbeats.promise_end());
         self.log_state_change(&plan, &view, &state);
-        super::site::record_round(&self.cluster, &self.executor.root, &state, &view, &plan);
+        super::site::record_round(&self.cluster, &self.consul, &self.executor.root, &state, &view, &plan);
         self.database
             .set_fast_polling(expects_postgres_change(&plan) && self.changed_at.elapsed() < FAST_POLL_DURATION);
         self.held_role.queue_held_role_for_write(&plan, &state);

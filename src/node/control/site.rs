@@ -1,6 +1,7 @@
 //! The control loop's findings that the other site of a pair gets to know.
 
 use hasup_base::types::{NodeId, WalPosition};
+use hasup_consul::Consul;
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::plan::NodePlan;
 use hasup_ha::quorum::majority_of;
@@ -16,6 +17,7 @@ use crate::cluster::{Cluster, member_name};
 /// Records what this round has found for the link to the other site.
 pub(super) fn record_round(
     cluster: &Cluster,
+    consul: &Consul,
     root: &RootClient,
     state: &ReplicatedState,
     view: &NodeView,
@@ -53,6 +55,7 @@ pub(super) fn record_round(
     local.needs_wal_from = positions.get(1).or(positions.first()).copied().filter(|_| site.follows_writer());
     local.obstacle = obstacle;
     local.has_backups = matches!(BackupSettings::enabled_in(state), Ok(Some(_)));
+    local.has_services = consul.has_registered_service();
     local.has_mirrored_files = root.status().is_some_and(|status| !status.files.is_empty());
 }
 

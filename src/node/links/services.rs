@@ -107,8 +107,8 @@ impl RootProcessRoleReporter {
             known.sort_unstable();
             (member.name.clone(), host.parse::<IpAddr>().map_or(known, |ip| vec![ip]))
         });
-        // After this node has resigned, no node holds the role yet.
-        let is_taken = record.node != self.cluster.local_node.me || own == NodeState::Active;
+        // After this node has resigned, no node holds the role yet. A receiver never holds it.
+        let is_taken = !record.receives() && (record.node != self.cluster.local_node.me || own == NodeState::Active);
         ClusterInfo {
             taken: if is_taken { record.promoted.into() } else { RoleSince::default() },
             reason,

@@ -442,8 +442,7 @@ impl StatusPublisher {
     /// Returns the states of backups, notifications, system updates and the pool, and collects their problems.
     fn feature_statuses(&self, round: Round<'_>, findings: &mut Findings) -> FeatureStatuses {
         let state = round.state;
-        let mut backup = self.backup.health.status(state);
-        backup.iter_mut().filter(|_| round.has_receiver()).for_each(site::suspend_backup_problems);
+        let backup = self.backup.health.status(state);
         findings.add(backup.iter().flat_map(|backup| backup.problems.clone()));
 
         let failing_receivers = receivers::failure_warnings(state);

@@ -374,9 +374,9 @@ impl ReplicatedState {
                 return Err(CommandRejection::StaleGeneration { current, offered }.into());
             }
         }
-        let was = self.assignment.as_ref().map(|old| (old.node, old.opened));
-        if was != Some((assignment.node, assignment.opened)) && releases::all_members_support(self, Gate::Transactions)
-        {
+        let role = |it: &Assignment| (it.node, it.opened, it.receives());
+        let was = self.assignment.as_ref().map(|old| role(old));
+        if was != Some(role(assignment)) && releases::all_members_support(self, Gate::Transactions) {
             self.catalog.record_role_change(self.table_index(index));
         }
         self.replace_assignment(index, assignment.clone());
@@ -398,7 +398,9 @@ impl ReplicatedState {
         let Some(member) = self.members.get(&assignment.node) else { return };
         let json = serde_json::to_vec(assignment.value.as_ref())
             .expect("an assignment consists of numbers, strings, lists and enums, which JSON can represent");
-        for (key, value) in [(NEXT_MASTER_KEY, member.name.as_str().as_bytes().to_vec()), (ASSIGNMENT_KEY, json)] {
+        // A client would take the receiver of a site that does not write for the active node.
+        let name = if assignment.receives() { "" } else { member.name.as_str() };
+        for (key, value) in [(NEXT_MASTER_KEY, name.as_bytes().to_vec()), (ASSIGNMENT_KEY, json)] {
             self.table.put(index, key.into(), value.into(), 0);
             if self.table.key_index(key.as_bytes()) == index {
                 self.changes.record_key(index, key.into());

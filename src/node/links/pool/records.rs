@@ -15,6 +15,7 @@ use hasup_store::tables::{ReplicatedState, StoredRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
+use crate::cluster::site::is_following;
 
 /// The settings that an operator has chosen. The record exists while the pool is enabled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,8 +47,10 @@ impl StoredRecord for PoolSettings {
 
 impl PoolSettings {
     /// Returns the settings if the pool is enabled. The status reports a record that cannot be read.
+    ///
+    /// A site that follows another runs no pool, as it cannot set the password of the pool's role.
     pub(crate) fn of(state: &ReplicatedState) -> Option<Self> {
-        state.record().ok().flatten()
+        state.record().ok().flatten().filter(|_| !is_following(state))
     }
 
     /// Returns whether a PgBouncer of `version` must stay on the loopback addresses, although the pools should not.

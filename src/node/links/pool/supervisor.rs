@@ -42,6 +42,7 @@ use super::records::{PoolReports, PoolRules, PoolSettings, PoolShares};
 use super::shares::ShareHolder;
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::site::is_following;
 use crate::database::LocalDatabase;
 use crate::database::tls::has_adopted_tls;
 use crate::links::dsn::ca_file_for_clients;
@@ -397,6 +398,7 @@ impl PoolSupervisor {
                     state.record_index::<PoolRules>(),
                     state.record_index::<PoolShares>(),
                     u64::from(planned_outage(state).is_some()),
+                    u64::from(is_following(state)),
                 ]
             };
             let (index, settings) = (indexes(&state), self.settings(&state));

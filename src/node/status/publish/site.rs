@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hasup_api::backup::BackupStatus;
-use hasup_api::problem::{Problem, ProblemCode, messages_of};
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_api::site::{SiteRole, SiteStatus, format_lag, reword_for_receiver};
 use hasup_api::status::{CONSENSUS_CHECK, ClusterStatus, NodeStatus, Status};
 use hasup_base::types::{BootTime, NodeId};
@@ -89,15 +88,6 @@ fn lag_warning(site: &SiteStatus) -> Option<Problem> {
         format_lag(lag_ms)
     );
     Some(Problem::new(ProblemCode::SiteLagging, message))
-}
-
-/// Removes the problems that only say that no backups are made now, as a site with a receiver makes none.
-pub(super) fn suspend_backup_problems(backup: &mut BackupStatus) {
-    let still_matters = |code| matches!(code, ProblemCode::BackupNodeUnfit | ProblemCode::RecoveryKeyUnsaved);
-    backup.problems.retain(|problem| still_matters(problem.code));
-    backup.warnings = messages_of(&backup.problems);
-    backup.is_archiving = None;
-    backup.test.is_overdue = false;
 }
 
 /// Makes the messages of `status` name the receiver instead of the active node.
