@@ -302,7 +302,7 @@ fn settings_access_rules_and_passwords_follow_the_writing_site() {
         east.json(&["postgres", "apply", file.to_str().unwrap()]);
     };
     let name = "settings_access_rules_and_passwords_follow_the_writing_site";
-    let Some(pair) = Pair::start(name, 173, [2, 1], prepare) else { return };
+    let Some(pair) = Pair::start(name, 173, [3, 1], prepare) else { return };
     let (east, west) = (&pair.east[0], &pair.west[0]);
     let admits = |dsn: &str| Command::new("psql").args(["-XAtwc", "select 1", dsn]).output().unwrap().status.success();
     let uri =
@@ -568,7 +568,7 @@ fn clone_of_either_site_never_writes() {
     find_active(&pair.east);
     pair.wait_until_ok();
     for clone in &mut clones {
-        clone.run();
+        clone.run_with(&["--host-ip", &clone.host.clone()]);
         wait_for_site(clone, "the suspicion", |site| site["other"]["error"].to_string().contains("may be a clone"));
     }
     assert_ne!(clones[0].hasup(&["site", "switchover"]).code, Some(0));
