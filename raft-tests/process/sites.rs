@@ -174,14 +174,15 @@ fn find_receiver(nodes: &[TestNode], asked: usize) -> usize {
 
 /// Loads the rows that the site `loser` offers with `hasup salvage` into `writer`.
 #[track_caller]
-fn load_salvage(loser: &TestNode, writer: &TestNode) {
-    let id = wait_until(TIMEOUT, || {
-        let listed = loser.json(&["salvage"]);
-        let found = listed["found"].as_array().unwrap().iter().find(|found| found["tables"][0].is_object());
-        found.map(|found| found["id"].as_str().unwrap().to_owned()).ok_or(listed.to_string())
+fn load_salvage(loser: &[TestNode], writer: &TestNode) {
+    let found = wait_until(TIMEOUT, || {
+        let listed = loser[0].json(&["salvage"]);
+        let found = listed["found"].as_array().unwrap().iter().filter(|found| found["tables"][0].is_object());
+        found.max_by_key(|found| found["id"].as_str()).cloned().ok_or(listed.to_string())
     });
+    let holder = loser.iter().find(|node| found["node"] == node.name.as_str()).unwrap();
     let file = writer.folder.path().join("rows.sql");
-    fs::write(&file, loser.hasup(&["salvage", "export", &id]).out).unwrap();
+    fs::write(&file, holder.hasup(&["salvage", "export", found["id"].as_str().unwrap()]).out).unwrap();
     assert!(try_psql(writer, &["-f", file.to_str().unwrap()]).is_some());
 }
 
@@ -213,14 +214,24 @@ fn lose_east_site_and_let_it_return(pair: &Pair) {
     assert!(!commits(west, 0));
     west.json(&["site", "promote", "--accept-loss"]);
     let west = &pair.west[find_active(&pair.west)];
-    assert!(commits(west, 1_000_002) && commits(east, 1_000_003));
+    assert!(commits(west, 1_000_002));
     wait_for_check(west, "a warning about the other site", |check| check.code != Some(0));
 
+    // The east site's own commits are newer than the west site's last one, and must not pass for it.
+    let arrived_by = now_ms();
+    sleep(Duration::from_millis(50));
+    assert!(commits(east, 1_000_003));
     pair.restore_link();
+    wait_until(TIMEOUT, || {
+        let newest_ms = east.json(&["site"])["newest_commit_ms"].as_u64();
+        let has_arrived = rows_of(east).contains(&1_000_002);
+        assert!(has_arrived || newest_ms.is_none_or(|at_ms| at_ms <= arrived_by), "an own commit counts as arrived");
+        require!(has_arrived, "the east site does not follow")
+    });
     pair.wait_for_rows(&[1_000_002].into());
     assert!(pair.nodes().all(|node| rows_of(node).is_disjoint(&[1_000_001, 1_000_003].into())));
     assert!(!pair.east.iter().any(|node| commits(node, 0)));
-    load_salvage(east, west);
+    load_salvage(&pair.east, west);
     pair.wait_for_rows(&(1_000_000..=1_000_003).collect());
     assert_eq!(pair.copies(), copies);
 }
@@ -369,7 +380,7 @@ fn restarted_site_does_not_write_before_it_knows_the_state_of_the_other() {
         assert!(!commits(&pair.east[0], 0), "the former site has accepted a write");
         require!(rows_of(&pair.east[0]).contains(&3), "the former site does not follow")
     });
-    load_salvage(&pair.east[0], &pair.west[0]);
+    load_salvage(&pair.east, &pair.west[0]);
     pair.wait_for_rows(&[1, 2, 3].into());
 }
 

@@ -21,8 +21,8 @@ use super::config::adopted_tls::AdoptedTls;
 use super::config::operator_tls;
 use super::config::required_settings::SettingsCheckCache;
 use super::config::settings::{
-    self, DynamicSettings, FETCH_ROLE, SITE_ROLE, SourceServer, SslMode, SslPaths, StaticSettings, SyncStandbyNamesSetting, UpstreamConfig,
-    conninfo_generation, parse_dynamic, render_config, render_dynamic,
+    self, DynamicSettings, FETCH_ROLE, SITE_ROLE, SourceServer, SslMode, SslPaths, StaticSettings,
+    SyncStandbyNamesSetting, UpstreamConfig, conninfo_generation, parse_dynamic, render_config, render_dynamic,
 };
 use super::controldata::{ControlData, shutdown_checkpoint};
 use super::layout::{PostgresLayout, exists, list_dir, read_optional, remove_dir, remove_file};

@@ -437,7 +437,10 @@ impl ControlLoop {
                 active.is_primary && !active.streaming.iter().any(|standby| standby.node == self.cluster.local_node.me)
             })
         };
-        let is_doubted = |source| !postgres.is_streaming || is_unseen(source) || self.cluster.local_node.is_replica();
+        let is_doubted = |source| {
+            let may_cascade = source == NodeId::OTHER_SITE || self.cluster.local_node.is_replica();
+            !postgres.is_streaming || is_unseen(source) || may_cascade
+        };
         let followed = postgres.follows.filter(|followed| is_doubted(followed.node));
         postgres.has_source_moved =
             followed.is_some_and(|followed| self.executor.has_outdated_upstream_address(followed));

@@ -154,26 +154,27 @@ impl DatabaseRebuilder {
         if parted.is_some() {
             self.database.history.store_fork_point(parted)?;
         }
+        // No other node preserves these commits, whichever site has acknowledged them (L38).
+        let has_unsent_commits = from == NodeId::OTHER_SITE && wal != LocalWalState::Replicated;
+        let exposure = match has_unsent_commits {
+            true => Some(UnreplicatedReason::OtherSite),
+            false => self.unreplicated_writes_reason(wal, source_timeline),
+        };
         if self.cluster.persistent_state.get().data != (DataState::Rebuilding { until: None }) {
             if !is_ordered {
                 self.base_backup.discard_named_source().await;
             }
             Preservation::reset(&layout)?;
+            if has_unsent_commits {
+                // After a crash, the rebuild may continue from a node of this site, and must still preserve them.
+                Preservation::open(Arc::clone(&self.database.postgres), wal, exposure)?;
+            }
             update_persistent_state(&self.cluster, |facts| {
                 facts.incarnation = facts.incarnation.next();
                 facts.data = DataState::Rebuilding { until: None };
             })
             .await?;
         }
-        let exposure = match wal {
-            // No other node preserves these commits, whichever site has acknowledged them (L38).
-            LocalWalState::Diverged(_) | LocalWalState::Unknown if from == NodeId::OTHER_SITE => {
-                Some(UnreplicatedReason::OtherSite)
-            }
-            LocalWalState::Diverged(_) | LocalWalState::Unknown | LocalWalState::Replicated => {
-                self.unreplicated_writes_reason(wal, source_timeline)
-            }
-        };
         let mut preservation = Preservation::open(Arc::clone(&self.database.postgres), wal, exposure)?;
         preservation.extract_diverged_rows().await?;
         // A rewind needs a clean shutdown as a standby. No client writes here.

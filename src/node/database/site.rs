@@ -106,7 +106,8 @@ pub(crate) async fn follow_writer(
     let mut contacts = cluster.site.subscribe();
     loop {
         if !has_receiver(&cluster.store.state()) {
-            cluster.site.local.lock().applied_config = None;
+            let mut local = cluster.site.local.lock();
+            (local.applied_config, local.newest_commit_ms) = (None, None);
         }
         if records.wait_for(|applied| has_receiver(&applied.state)).await.is_err() {
             return;
@@ -116,8 +117,12 @@ pub(crate) async fn follow_writer(
         if let Err(error) = apply_writers_config(&cluster, &passwords).await {
             tracing::debug!(%error, "could not apply the configuration of the writing site, retrying");
         }
-        if let Ok(Some(at)) = other_site::newest_replayed_commit_ms(&database.postgres, SHORT_QUERY_TIMEOUT).await {
-            cluster.site.local.lock().newest_commit_ms = Some(at);
+        if has_only_writers_commits(&cluster.store.state(), &database)
+            && let Ok(at) = other_site::newest_replayed_commit_ms(&database.postgres, SHORT_QUERY_TIMEOUT).await
+        {
+            // After a restart, PostgreSQL knows only the commits that it has replayed again.
+            let mut local = cluster.site.local.lock();
+            local.newest_commit_ms = local.newest_commit_ms.max(at);
         }
 
         tokio::select! {
@@ -125,6 +130,17 @@ pub(crate) async fn follow_writer(
             () = sleep_about(RETRY_DELAY) => {}
         }
     }
+}
+
+/// Returns whether this node's database is known to be on the writer's history. Until it is rewound, a former writer has
+/// newer commits of its own, which would hide how much a promotion loses.
+fn has_only_writers_commits(state: &ReplicatedState, database: &LocalDatabase) -> bool {
+    let timeline = database.last_observation().live_facts().map(|live| live.timeline);
+    let Some(assignment) = state.assignment.as_ref() else { return false };
+    assignment.site.as_ref().is_some_and(|site| {
+        let is_on_history = |own| site.first_own_timeline.is_none() && assignment.counts_timeline(own);
+        site.phase == SitePhase::Following && timeline.is_some_and(is_on_history)
+    })
 }
 
 async fn apply_writers_config(cluster: &Cluster, passwords: &AppPasswordSync) -> Result<(), ApiError> {

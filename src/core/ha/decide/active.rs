@@ -367,7 +367,8 @@ impl ActivePlanner<'_> {
         let standbys = &self.view.postgres.standbys;
         let streams = |node: NodeId| standbys.keys().any(|member| member.node == node);
         let is_ready = |goal: &SwitchoverGoal| goal.to.map_or(!standbys.is_empty(), streams);
-        self.a.opened && (self.view.is_stopping || self.is_site_handing_over() || self.pending_switchover().is_some_and(is_ready))
+        self.a.opened
+            && (self.view.is_stopping || self.is_site_handing_over() || self.pending_switchover().is_some_and(is_ready))
     }
 
     /// Plans a checkpoint and then a clean shutdown of PostgreSQL if a switchover was requested or hasup is stopping.

@@ -481,7 +481,11 @@ async fn serve_other_site(mut stream: TlsStream<TcpStream>, shared: &ServerState
             return;
         };
         let mut bytes = Vec::new();
-        append_frame(&mut bytes, SITE_FRAME_ID, response.as_deref().filter(|it| it.len() <= PAYLOAD_MAX).unwrap_or_default());
+        append_frame(
+            &mut bytes,
+            SITE_FRAME_ID,
+            response.as_deref().filter(|it| it.len() <= PAYLOAD_MAX).unwrap_or_default(),
+        );
         if write_with_timeout(&mut stream, &bytes).await.is_err() || response.is_none() {
             return;
         }

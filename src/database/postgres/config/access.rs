@@ -93,7 +93,9 @@ pub fn effective_part(hba: &str) -> &str {
 pub fn are_in_force(postgres: &Postgres, rules: &[String]) -> bool {
     match &postgres.access.inputs.lock().admission {
         Admission::Closed => false,
-        Admission::Inherited(text) => render(postgres, rules).is_ok_and(|wanted| wanted == with_other_site(text, false)),
+        Admission::Inherited(text) => {
+            render(postgres, rules).is_ok_and(|wanted| wanted == with_other_site(text, false))
+        }
         Admission::Open(current) => current == rules,
     }
 }
@@ -306,7 +308,9 @@ fn write_ident(postgres: &Postgres, members: &BTreeSet<NodeName>) -> Result<(), 
 
 fn render_admission(postgres: &Postgres, admission: &Admission) -> Result<String, PgError> {
     let hba = match admission {
-        Admission::Closed => render_closed_hba(has_own_tls(postgres) || operator_tls::requires_password(postgres.layout())),
+        Admission::Closed => {
+            render_closed_hba(has_own_tls(postgres) || operator_tls::requires_password(postgres.layout()))
+        }
         Admission::Inherited(text) => text.clone(),
         Admission::Open(rules) => render(postgres, rules)?,
     };

@@ -21,7 +21,7 @@ use crate::cluster::errors::format_error_chain;
 /// The time for which a node holds back an unchanged state. A change thus arrives after half a round trip.
 pub(crate) const STATE_HOLD_TIME: Duration = Duration::from_secs(1);
 /// Timeout for connecting, and for a state that is not held back.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after a round in which no node of the other site has responded.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 

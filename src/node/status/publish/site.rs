@@ -71,7 +71,8 @@ fn silence_warning(site: &SiteStatus) -> Option<Problem> {
     let error = other.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
     let consequence = match site.role {
         SiteRole::Following => {
-            "It may still accept writes. Only if it is lost, run `hasup site promote --accept-loss` here"
+            "It may still accept writes. Only if it is lost, run `hasup site promote --accept-loss` here. If it has \
+             ended the pairing, see `hasup manual sites`"
         }
         SiteRole::Writing | SiteRole::TakingOver => "New commits may exist only at this site until it is back",
         SiteRole::HandingOver | SiteRole::Asking | SiteRole::Conflict => "Check that site and the network to it",

@@ -149,6 +149,12 @@ fn confirm(command: &SiteCommand, site: &SiteStatus, out: OutputWriter) -> Resul
         }
         SiteCommand::Promote { accept_loss } => {
             let consequences = describe_promotion(site, duration_millis(wall_now()));
+            if !accept_loss && site.other.role == Some(SiteRole::Writing) {
+                return Err(CliError::Refused(format!(
+                    "{other} responds as the writer, so nothing was done. `hasup site switchover` moves the writes without \
+                     loss"
+                )));
+            }
             if !accept_loss {
                 return Err(CliError::Refused(format!(
                     "{consequences}\nNothing was done. To accept this, run `hasup site promote --accept-loss`"
