@@ -356,6 +356,7 @@ fn restarted_site_does_not_write_before_it_knows_the_state_of_the_other() {
     let name = "restarted_site_does_not_write_before_it_knows_the_state_of_the_other";
     let Some(mut pair) = Pair::start(name, 174, [1, 1], |_| ()) else { return };
 
+    let copies = pair.copies();
     pair.east[0].kill();
     pair.east[0].run();
     find_active(&pair.east);
@@ -382,6 +383,10 @@ fn restarted_site_does_not_write_before_it_knows_the_state_of_the_other() {
     });
     load_salvage(&pair.east, &pair.west[0]);
     pair.wait_for_rows(&[1, 2, 3].into());
+
+    // The abandoned timeline has a higher number than the writer's.
+    pair.wait_until_ok();
+    assert_eq!(pair.copies(), copies);
 }
 
 #[test]

@@ -201,6 +201,7 @@ impl Rewind {
             self.write_journal_step(layout, &mut journal, RewindStep::Fixing)?;
         }
         reached(RewindStep::Fixing)?;
+        remove_abandoned_segments(&layout.wal_dir(), self.source_timeline)?;
         finish_rewind(layout, &journal.salvage)?;
         remove_rewind_journal(layout)?;
         let path = journal.salvage.join("salvage.json");
@@ -416,6 +417,18 @@ fn copy_durably(layout: &PostgresLayout, from: &Path, to: &Path) -> Result<(), P
     fs::copy(from, to).map_err(file_error("copy", from))?;
     fs::File::open(to).and_then(|file| file.sync_all()).map_err(file_error("make durable", to))?;
     layout.set_owner(to)
+}
+
+/// Removes the segments of abandoned timelines above `source_timeline`, which a site has after a forced promotion of the
+/// other (L38). `pg_rewind` keeps the one with the fork, and the node's WAL would seem to end on that timeline.
+fn remove_abandoned_segments(wal_dir: &Path, source_timeline: Timeline) -> Result<(), PgError> {
+    for file in list_wal_segments(wal_dir)?.into_iter().filter(|file| file.timeline > source_timeline) {
+        // The history files are the source's now.
+        if timeline_history::read_history(wal_dir, file.timeline)?.is_none_or(|history| history.is_placeholder) {
+            remove_file(&wal_dir.join(&file.name))?;
+        }
+    }
+    sync_dir(wal_dir)
 }
 
 /// Finishes a rewind: restores the node-local files, removes the source's signal and PID files, and creates
