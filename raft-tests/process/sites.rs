@@ -339,7 +339,7 @@ fn settings_access_rules_and_passwords_follow_the_writing_site() {
     for node in [east, west] {
         node.json(&["ca", "rotate"]);
     }
-    east.hasup(&["secret", "rotate"]).assert_fails(3, &["unpair"]);
+    east.hasup(&["secret", "rotate", "--yes"]).assert_fails(3, &["unpair"]);
     let writer = Writer::start(west, &[]);
     switch_over(west, &pair.east, &pair.west, &writer);
     pair.wait_for_rows(&writer.stop().rows);

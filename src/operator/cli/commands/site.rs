@@ -342,7 +342,11 @@ not followed   keys
 
     #[test]
     fn promotion_is_refused_with_its_consequences_until_the_loss_is_accepted() {
-        let site = following_status().site.unwrap();
+        let mut site = following_status().site.unwrap();
+        let while_it_writes = confirm(&SiteCommand::Promote { accept_loss: false }, &site, OutputWriter::new(true));
+        assert!(while_it_writes.unwrap_err().to_string().contains("hasup site switchover"));
+
+        site.other.role = None;
         let promote = |accept_loss| confirm(&SiteCommand::Promote { accept_loss }, &site, OutputWriter::new(true));
         assert_eq!(promote(true).unwrap(), SiteRequest::Promote);
 
